@@ -1,4 +1,5 @@
-//! Generates the wire types, their JSON form and the services from `proto/*.proto`; protox needs no protoc.
+//! Generates the wire types, their JSON form and the services from `proto/*.proto`. It uses the `protox` crate, so `protoc` need not be
+//! installed.
 
 use protox::prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use std::path::PathBuf;
@@ -16,20 +17,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("json.rs"), pool.all_messages().filter_map(json_impl).collect::<String>())?;
     std::fs::write(out.join("wire.txt"), describe_wire(&pool))?;
     tonic_prost_build::configure()
-        // Callers build their channels themselves; a generated `connect` would also clash with the worker's call of that name.
+        // Do not generate a `connect` constructor. Callers build their own channels, and the name would clash with the worker's `Connect`
+        // call.
         .build_transport(false)
         .bytes(".")
-        // Ordered maps, so that equal tasks have equal encodings.
+        // Use ordered maps, so that equal tasks have equal encodings.
         .btree_map(".sched.v1")
-        // Prost derives it only for messages without maps and messages in them.
+        // Add `Eq` to these types, because prost does not derive it for messages that contain maps or other messages.
         .type_attribute(".sched.v1.CommandAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.HttpAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.ContainerAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.Action.kind", "#[derive(Eq)]")
-        // Requests in JSON contain these two, so they are read as well as written.
+        // These two messages also need `Deserialize`, because they appear in JSON requests.
         .type_attribute(".sched.v1.AllowList", format!("{DERIVE_JSON} #[serde(transparent)]"))
         .type_attribute(".sched.v1.SignOnRule", format!("{DERIVE_JSON} #[serde(deny_unknown_fields)]"))
-        // They contain secrets: `src/secret.rs` shows the rest.
+        // Do not derive `Debug` for these messages, because they contain secrets. `src/secret.rs` implements `Debug` without the secrets.
         .skip_debug([
             ".sched.worker.v1.Run",
             ".sched.v1.SetSecretRequest",
@@ -41,7 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Implements the traits of `src/rpc.rs` for the request of each call of the client API.
+/// Generates code that implements the traits in `src/rpc.rs` for every request type in the client API.
 fn rpc_impls(pool: &DescriptorPool) -> String {
     let mut code = String::new();
     for service in pool.services().filter(|service| service.package_name() == "sched.v1") {
@@ -74,13 +76,14 @@ fn rpc_impls(pool: &DescriptorPool) -> String {
     code
 }
 
-/// Lists the properties of a message for `src/json.rs`, if it has a JSON form. `proto/json.proto` has the rules.
+/// Generates the code that lists a message's JSON properties, for use in `src/json.rs`. Returns `None` if the message has no JSON form.
+/// `proto/json.proto` describes the mapping rules.
 fn json_impl(message: MessageDescriptor) -> Option<String> {
     let schema = option(&message.options(), "schema")?;
     let mut code = String::new();
-    // The computed properties stand together, in the place of the first field that they come from.
+    // All computed properties are emitted together, at the position of the first field marked `COMPUTED`.
     let mut computed = Some("message.add_computed(out);\n".to_owned());
-    // Properties have the order of the file, not that of the field numbers.
+    // Emit properties in the order in which the `.proto` file declares them, not by field number.
     for declared in &message.descriptor_proto().field {
         let field = message.get_field_by_name(declared.name())?;
         let (options, description) = (field.options(), field_comment(&field));
@@ -106,7 +109,7 @@ fn json_impl(message: MessageDescriptor) -> Option<String> {
     Some(format!("object!({}, {schema:?}, {description:?}, |message, out| {{\n{code}}});\n", message.name()))
 }
 
-/// Returns the expression for the value of a field in JSON. `place` is the expression for the field itself.
+/// Returns a Rust expression that yields a field's JSON value. `place` is the Rust expression that accesses the field.
 fn json_value(field: &FieldDescriptor, place: &str, form: &str) -> String {
     let convert = match field.kind() {
         Kind::Enum(_) => return format!("State({place}())"),
@@ -128,7 +131,8 @@ fn has_message_type(field: &FieldDescriptor, name: &str) -> bool {
     field.kind().as_message().is_some_and(|message| message.name() == name)
 }
 
-/// Returns an option of `proto/json.proto`, if it is set: a string, or the name of a value of an enumeration.
+/// Returns the value of a custom option that `proto/json.proto` defines, or `None` if the option is not set. An enum value is returned as
+/// its name.
 fn option(options: &DynamicMessage, name: &str) -> Option<String> {
     let (extension, value) = options.extensions().find(|(extension, _)| extension.name() == name)?;
     match extension.kind() {
@@ -141,14 +145,14 @@ fn field_comment(field: &FieldDescriptor) -> String {
     comment(&field.parent_file(), field.path())
 }
 
-/// Returns the comment above a part of a file, in one line.
+/// Returns the comment above the declaration at `path` in a `.proto` file, joined into one line.
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let mut locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
     let comment = locations.find(|location| location.path == path).map(|location| location.leading_comments());
     comment.unwrap_or_default().trim().replace('\n', "")
 }
 
-/// Lists what programs of another release rely on: a line for each call, field and value of an enumeration.
+/// Describes the wire format that other releases rely on, with one line per call, field and enum value.
 fn describe_wire(pool: &DescriptorPool) -> String {
     let mut lines = String::new();
     for service in pool.services() {

@@ -1,7 +1,8 @@
 """Runs the Rust tests, each in a process of its own. Reads the output of `cargo test --no-run --message-format=json`.
 
 `cargo test` runs one test program at a time, and cargo-nextest takes minutes to compile on a new machine. Most of our tests wait for
-elections, leases or due times, so further tests start while a processor is idle. target/test-times.txt lists what each test has cost.
+elections, leases or due times, so this script starts more tests whenever a processor is idle. target/test-times.txt lists what each test
+has cost.
 """
 
 import json
@@ -14,11 +15,13 @@ import time
 from pathlib import Path
 
 CORES = len(os.sched_getaffinity(0))
-# A leader that gets no processor in time loses its office, so even tests that wait have a limit.
+# Bounds for the number of concurrent tests. Even mostly idle tests need a maximum, because a Raft leader that is starved of CPU time loses
+# its leadership.
 RUNNING_MIN, RUNNING_MAX = 2 * CORES, 4 * CORES
 TEST_SECONDS_MAX = 600
 LOAD_SAMPLE_SECONDS = 0.5
-# Tests that run only with ALL=1, as `folder/program name`. They take four fifths of the time.
+# Matches the tests that run only with ALL=1. Test names have the form `folder/program name`. These tests take four fifths of the total
+# time.
 THOROUGH = re.compile(
     r"tests/(browser|cluster|failover|limits|security|workers) (?!docs::|scheduler::|runs::|new_user_)"
     r"|core/(policies|properties|random) |storage/storage (crash|damage|queue)::|.*fuzz"
@@ -26,7 +29,7 @@ THOROUGH = re.compile(
 
 
 def list_tests():
-    """Yields full name, folder and program of each test."""
+    """Yields the full name, folder and executable of each test."""
     for message in map(json.loads, sys.stdin):
         if message.get("executable") and message["profile"]["test"]:
             folder, program = Path(message["manifest_path"]).parent, message["executable"]
@@ -48,7 +51,7 @@ class Test:
         self.process = subprocess.Popen(command, cwd=folder, stdin=subprocess.DEVNULL, stdout=self.output, stderr=self.output)
 
     def report(self, status):
-        """Prints the output of a failure, and what could not run on this machine."""
+        """Prints the whole output if the test failed. Otherwise prints only the lines about checks that could not run on this machine."""
         self.process.returncode = os.waitstatus_to_exitcode(status)
         with self.output:
             self.output.seek(0)

@@ -1,4 +1,5 @@
-//! Compiles RocksDB with `scripts/rocksdb.sh`, optimised if this crate is. All profiles of a checkout share the two libraries.
+//! Compiles RocksDB with `scripts/rocksdb.sh`. There are two builds, debug and optimised, and this crate's optimisation level selects
+//! between them. All Cargo profiles in a checkout share these two builds.
 
 use std::env::var;
 use std::process::Command;
@@ -8,7 +9,7 @@ const SCRIPT: &str = "../scripts/rocksdb.sh";
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
     let folder = var("ROCKSDB_LIB_DIR").unwrap_or_default();
-    // Any other folder than that of `.cargo/config.toml` has the caller's own library.
+    // Compile nothing if the folder differs from the default in `.cargo/config.toml`, because the user then supplies their own library.
     if !folder.ends_with("/.tools/librocksdb") {
         return Ok(());
     }

@@ -49,7 +49,7 @@ pub(crate) struct Cli {
     pub(crate) verb: Verb,
 }
 
-/// Groups of verbs in the help: the first verb of each, and its heading.
+/// Groups of verbs in the help text. Each entry has the first verb of a group and the group's heading.
 const VERB_GROUPS: [(&str, &str); 7] = [
     ("enqueue", "Every day"),
     ("get", "Tasks"),
@@ -60,7 +60,8 @@ const VERB_GROUPS: [(&str, &str); 7] = [
     ("completions", "Shell"),
 ];
 
-/// Returns the command line, with a help text that lists the verbs under headings. clap itself has headings only for flags.
+/// Returns the definition of the command line. Its help text uses a custom template to list the verbs under headings, because clap supports
+/// headings only for flags.
 pub(crate) fn command() -> clap::Command {
     let command = Cli::command();
     let styles = command.get_styles();
@@ -77,8 +78,8 @@ pub(crate) fn command() -> clap::Command {
     command.help_template(template)
 }
 
-/// Rejects `--namespace` where it has no effect: `clear-spool -n shop` would clear the spool of every namespace. The variable
-/// `SCHED_NAMESPACE` is only a default, so it is always accepted.
+/// Rejects `--namespace` for verbs that ignore it. Otherwise, `clear-spool -n shop` would unexpectedly clear the spool of every namespace.
+/// The variable `SCHED_NAMESPACE` is only a default, so it is always accepted.
 pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, clap::Error> {
     use Verb::*;
     let has_effect = match &cli.verb {
@@ -136,7 +137,7 @@ const COMMON_TASK_FLAGS: &[(&str, &str)] = &[
 /// Environment variable for `--endpoint`.
 pub(crate) const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 
-/// Options of every verb.
+/// Options that every verb accepts.
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options", mut_args(|arg| arg.hide_short_help(true)))]
 pub(crate) struct GlobalOptions {
@@ -165,16 +166,16 @@ pub(crate) struct GlobalOptions {
         default_value = "table"
     )]
     pub(crate) output: Format,
-    /// Namespace of names and new tasks [default: default; for lists: all]
+    /// Namespace for looking up names and creating tasks [default: default; for lists: all]
     #[arg(long, short, global = true, env = "SCHED_NAMESPACE", hide_env_values = true, value_name = "N")]
     pub(crate) namespace: Option<String>,
-    /// Time limit of a call, including retries [default: 5s; 60s for changes of members]
+    /// Time limit of a call, including retries [default: 5s; 60s for membership changes]
     #[arg(long, global = true, value_name = "D")]
     pub(crate) deadline: Option<String>,
 }
 
 impl GlobalOptions {
-    /// Returns the namespace of names and new tasks.
+    /// Returns the namespace in which names are looked up and new tasks are created.
     pub(crate) fn namespace(&self) -> &str {
         self.namespace.as_deref().unwrap_or("default")
     }
@@ -187,7 +188,7 @@ pub(crate) enum Format {
     Table,
     /// For programs
     Json,
-    /// For both
+    /// For people and programs
     Yaml,
     /// For people with a wide terminal: more columns, instants in UTC with milliseconds
     Wide,
@@ -225,7 +226,7 @@ pub(crate) enum Verb {
     Get(TaskOrRunArg),
     /// Change a task's definition
     Update(Box<UpdateTaskArgs>),
-    /// Start nothing more of tasks, also no further tries
+    /// Pause tasks: start no new runs and no retries
     Pause(Pause),
     /// Resume paused tasks
     #[command(after_help = "Example:\n  schedcli resume report")]
@@ -240,7 +241,7 @@ pub(crate) enum Verb {
     Import(ImportArgs),
     /// Print tasks as documents, which `enqueue -f` accepts
     Export(Export),
-    /// Show when a schedule occurs; needs no cluster, unless it names calendars
+    /// Show the next run times of a schedule; needs a cluster only for calendars
     Next(NextOccurrencesArgs),
 
     /// Try failed or cancelled runs again, or start a delayed run now
@@ -256,23 +257,23 @@ pub(crate) enum Verb {
         #[command(subcommand)]
         what: Option<queues::QueuesVerb>,
     },
-    /// Close problems by hand; each opens again with its next cause
+    /// Close problems by hand; a problem reopens if its cause recurs
     #[command(after_help = "Example:\n  schedcli dismiss failing:12")]
     Dismiss {
         /// The problems, by the ids that `schedcli status` shows
         #[arg(value_name = "PROBLEM", required = true)]
         ids: Vec<String>,
     },
-    /// Set the outcome of LOST runs, which their workers have not reported
+    /// Set the outcome of LOST runs, whose workers never reported a result
     Resolve(ResolveLostRunArgs),
-    /// Run the occurrences of a past time range
+    /// Run tasks for their scheduled times in a past range
     Backfill(Backfill),
     /// Show the outcome of each occurrence of a task: ran, missed, skipped, expired
     Ledger(LedgerArgs),
     /// Delete ended runs, ledger lines and earlier definitions of a task
     DeleteHistory(DeleteHistory),
 
-    /// Manage the chats, pagers and mail addresses that hear of problems
+    /// Manage the chats, pagers and mail addresses that receive alerts
     #[command(subcommand)]
     Channel(alerts::ChannelVerb),
     /// Manage secrets, which tasks refer to by name
@@ -364,7 +365,8 @@ pub(crate) struct Enqueue {
     /// Show what would change and when the task would start, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// With --file: dequeue named tasks that are in the file's namespaces but not in the file; `all` of them, or only tasks with this label
+    /// With --file: dequeue named tasks that are in the file's namespaces but missing from the file; give `all`, or a label to dequeue only
+    /// tasks with that label
     #[arg(long, value_name = "all|K=V", requires = "file", value_parser = parse_prune)]
     pub(crate) prune: Option<PruneSelector>,
     /// Wait until the task has ended; exit with 1 when it failed
@@ -374,7 +376,7 @@ pub(crate) struct Enqueue {
     pub(crate) task: TaskFlags,
 }
 
-/// Selects the tasks to dequeue when they are missing from a file.
+/// Selects which tasks `--prune` dequeues if they are missing from the task file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum PruneSelector {
     /// All tasks in the file's namespaces.
@@ -396,7 +398,7 @@ pub(crate) struct Dequeue {
     /// The tasks
     #[arg(value_name = "ID|NAME", required = true)]
     pub(crate) tasks: Vec<String>,
-    /// Also cancel the live runs, which otherwise continue
+    /// Also cancel the runs that have not ended, which otherwise continue
     #[arg(long)]
     pub(crate) kill: bool,
 }
@@ -413,7 +415,7 @@ pub(crate) struct MoveTask {
     pub(crate) task: String,
     #[command(flatten)]
     pub(crate) request: request::MoveTask,
-    /// Zone of a local time [default: the task's own]
+    /// Time zone for a time without an offset [default: the task's zone]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
 }
@@ -451,7 +453,7 @@ pub(crate) struct TaskOrRunArg {
 #[command(after_help = "The link works once, and only for a browser on this machine. It uses your own token.\n\n\
                   Other browsers log in at https://NODE:7400/login, with a token from `schedcli token create`.")]
 pub(crate) struct DashboardArgs {
-    /// Port on this machine; 0 takes a free one
+    /// Port on this machine; 0 picks a free port
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u16>)]
     pub(crate) port: u16,
     /// Do not start a browser
@@ -459,15 +461,15 @@ pub(crate) struct DashboardArgs {
     pub(crate) no_open: bool,
 }
 
-/// The zone of a verb's times.
+/// The time zone in which a verb interprets its time arguments.
 #[derive(Args, Debug)]
 pub(crate) struct TimeZoneArgs {
-    /// Time zone of local times such as 2027-03-01T09:00; RFC 3339 needs none
+    /// Time zone of local times such as 2027-03-01T09:00; not needed for RFC 3339 times
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
 }
 
-/// The length of a list.
+/// The flag that limits the length of a list.
 #[derive(Args, Debug)]
 pub(crate) struct Paging {
     /// Maximum number of results; 0 means no limit
@@ -492,13 +494,13 @@ pub(crate) struct NextOccurrencesArgs {
     /// Only occurrences after this instant [default: now]
     #[arg(long, value_name = "T")]
     pub(crate) after: Option<String>,
-    /// The task's name, on which H in a cron expression depends
+    /// The task's name, which determines the value of H in a cron expression
     #[arg(long, value_name = "N", default_value = "", hide_default_value = true)]
     pub(crate) name: String,
     /// Describe the schedule in words, and list the clock changes that affect it within two years
     #[arg(long)]
     pub(crate) explain: bool,
-    /// How many
+    /// Number of occurrences to show
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = parse_count)]
     pub(crate) count: u32,
 }

@@ -7,7 +7,7 @@ use sched_client::ClientError;
 use std::fmt;
 use std::io;
 
-/// Rejected by the cluster, or the awaited task or run has failed.
+/// Exit code if the cluster rejected the call, or if the awaited task or run has failed.
 pub(crate) const REFUSED: u8 = 1;
 /// Wrong usage; nothing was sent.
 pub(crate) const USAGE: u8 = 2;
@@ -25,10 +25,10 @@ pub(crate) enum CliError {
     /// A call failed.
     #[error("{0}")]
     Client(Box<ClientError>),
-    /// A call for one of several things failed.
+    /// A call failed for one of several items. The string names that item.
     #[error("{0}: {1}")]
     About(String, Box<ClientError>),
-    /// A call failed; with advice for the user.
+    /// A call failed. The string is advice for the user.
     #[error("{0}\n{1}")]
     Advised(Box<ClientError>, &'static str),
     /// The command failed, and its messages are already printed.

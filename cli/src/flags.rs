@@ -1,7 +1,7 @@
-//! Flags that describe a task: one for each field of a task document, from the table in `sched-document`.
+//! Flags that describe a task. Each field of a task document gets a flag, generated from the field table in `sched-document`.
 //!
-//! The flags fill a document, which is then checked like one from a file. So a new field needs no code here, and errors only need their
-//! field names replaced by flags.
+//! The flags fill a document, which is then checked like a document from a file. So a new field needs no code here. In error messages, this
+//! module only has to replace field names with flag names.
 
 use crate::error::CliError;
 use crate::input;
@@ -23,7 +23,7 @@ pub(crate) fn parse_integer<T: std::str::FromStr>(text: &str) -> Result<T, Strin
     text.parse().map_err(|_| format!("{text:?} is not a whole number within its bounds; expected for example 10"))
 }
 
-/// Returns the flag of a field, without dashes; `command` has none and follows `--`.
+/// Returns the flag name for a field, without the leading dashes. The field `command` has no flag, because its value follows `--`.
 pub(crate) fn flag_name(name: &str) -> String {
     match name {
         name::SCHEDULE_CALENDARS => "calendar".to_owned(),
@@ -34,9 +34,9 @@ pub(crate) fn flag_name(name: &str) -> String {
     }
 }
 
-/// Returns the name of a field on the command line.
+/// Returns how the command line spells a field: `--flag`, or `CMD` for the command.
 fn flag_for_field(name: &str) -> Option<String> {
-    // `unset` is not a field of a document, but errors of `update` name it like one.
+    // `unset` is not a document field, but the errors of `update` refer to it as if it were a field.
     if name == "unset" {
         return Some("--unset".to_owned());
     }
@@ -47,7 +47,7 @@ fn flag_for_field(name: &str) -> Option<String> {
     })
 }
 
-/// Replaces field names by flags: at the start of a message, and in backticks within it.
+/// Replaces field names in an error message with flag names. A field name is recognized at the start of the message, or between backticks.
 pub(crate) fn replace_fields_with_flags(message: &str) -> String {
     let front = message.split_once(": ").and_then(|(field, rest)| Some((flag_for_field(field)? + ": ", rest)));
     let (front, rest) = front.unwrap_or((String::new(), message));
@@ -143,7 +143,7 @@ impl Args for TaskFlags {
         let fields = fields().iter().filter(|field| is_task_field(field));
         let group = ArgGroup::new(TASK_FLAGS_GROUP).multiple(true);
         let group = group.args(fields.clone().map(|field| field.name.as_str()));
-        // The help begins with the required fields.
+        // Put the schedule and action flags first, so that the help begins with them.
         let (main, rest): (Vec<_>, Vec<_>) = fields.partition(is_main);
         command.args(main.into_iter().chain(rest).map(build_arg)).group(group)
     }
@@ -164,7 +164,7 @@ impl FromArgMatches for TaskFlags {
     }
 }
 
-/// The fields of a schedule that recurs.
+/// The flags that describe a recurring schedule.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecurrenceFlags(pub(crate) Document);
 
@@ -196,7 +196,7 @@ impl FromArgMatches for RecurrenceFlags {
     }
 }
 
-/// Reads the files that flags name: `@FILE` stands for the content of a file.
+/// Returns a copy of `document` in which `@FILE` values are replaced with the contents of those files.
 pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Result<Document, CliError> {
     let read = |field: &Field, file: &str| {
         let bytes = input::read_file(&folder.join(file), PAYLOAD_BYTES_MAX);
@@ -227,5 +227,6 @@ pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Resu
     Ok(document)
 }
 
-/// Fields whose items have a value that can come from a file, and the separator before the value.
+/// Fields that hold key-value pairs whose values can come from a file. Each entry has the field name and the character that separates key
+/// and value.
 const FIELDS_WITH_FILE_VALUES: [(&str, char); 2] = [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];

@@ -1,7 +1,7 @@
-//! Hints for invalid command lines: habits from other tools, and words that a shell has split.
+//! Hints for invalid command lines, such as a verb from another tool, or an unquoted argument that the shell has split.
 //!
-//! clap suggests only words with a similar spelling, so these hints go by meaning. They are printed after clap's error, and never change
-//! what is accepted.
+//! clap suggests only words with a similar spelling, whereas these hints suggest words with a similar meaning. They are printed after
+//! clap's error, and never change which command lines are accepted.
 
 /// Verbs of other tools, each with its equivalent in `schedcli`.
 const VERB_SUGGESTIONS: [(&str, &str); 26] = [
@@ -48,7 +48,8 @@ pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<S
         if (5..=7).contains(&fields.len()) {
             return Some(format!("quote the expression: --cron '{}'", fields.join(" ")));
         }
-        // The shell has expanded `*` to file names. An expression with spaces was quoted.
+        // Several words after `--cron` suggest that the shell expanded an unquoted `*` to file names. If the first word contains spaces,
+        // the expression was quoted and needs no hint.
         if fields.len() > 1 && !fields[0].contains(' ') {
             return Some("quote the expression, for example --cron '0 3 * * *'".to_owned());
         }

@@ -1,4 +1,5 @@
-//! Input that must not be an argument, where others could see it: read from files, standard input or the terminal.
+//! Reads input from files, standard input or the terminal. Sensitive input must come this way, because other users can see command line
+//! arguments.
 //!
 //! Files and standard input are read with a size limit, so that a wrong path cannot exhaust memory.
 
@@ -12,8 +13,8 @@ pub(crate) fn read_file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String
     read_limited(file, bytes_max)
 }
 
-/// Reads a file, or standard input for `-`, and returns a name for messages with the bytes. It reads up to `bytes_max + 1` bytes, so that
-/// the caller can detect input that is too large.
+/// Reads a file, or standard input if `file` is `-`. Returns the name of the source, for use in messages, and the bytes. It reads up to
+/// `bytes_max + 1` bytes, so that the caller can detect input that is too large.
 pub(crate) fn read_file_or_stdin(file: &Path, bytes_max: usize) -> Result<(String, Vec<u8>), CliError> {
     let is_stdin = file.as_os_str() == "-";
     let name = if is_stdin { "standard input".to_owned() } else { file.display().to_string() };
@@ -27,7 +28,7 @@ pub(crate) fn read_file_or_stdin(file: &Path, bytes_max: usize) -> Result<(Strin
     Ok((name, bytes))
 }
 
-/// Reads a secret without a newline at its end: from the terminal, without showing it, or from standard input.
+/// Reads a secret from the terminal, without echo, or from standard input. A trailing newline is removed.
 pub(crate) fn read_secret(question: &str, bytes_max: usize) -> Result<Vec<u8>, CliError> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
@@ -47,7 +48,7 @@ fn read_limited(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, String> 
     Ok(bytes)
 }
 
-/// Leaves out the newline that editors and `echo` put at the end of a string. Other bytes stay as they are.
+/// Removes the trailing newline that editors and `echo` add to text. Input that is not UTF-8 is returned unchanged.
 pub(crate) fn strip_trailing_newline(mut bytes: Vec<u8>) -> Vec<u8> {
     if std::str::from_utf8(&bytes).is_ok() && bytes.last() == Some(&b'\n') {
         bytes.pop();

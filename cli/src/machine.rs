@@ -1,7 +1,8 @@
-//! The crontabs and timers of this machine: where they are, and how they are switched off and on.
+//! Finds the crontabs and systemd timers of this machine, and switches their jobs off and on.
 //!
-//! A line of a crontab becomes a comment. A timer is stopped, and gets a drop-in with a condition that is never met. Unlike `disable` and
-//! `mask`, that works for every timer, survives upgrades of its package, and leaves no former state to remember. Each step can be repeated.
+//! A crontab line is switched off by commenting it out. A timer is stopped, and gets a drop-in file with a condition that is never met.
+//! Unlike `systemctl disable` and `mask`, a drop-in works for every timer, survives package upgrades, and needs no record of the previous
+//! state. Each step is safe to repeat.
 
 use crate::args::{Import, SourceSystem};
 use crate::error::CliError;
@@ -34,13 +35,14 @@ const DROP_IN_TEXT: &str =
 /// for the next minute.
 const QUIET_MS: std::ops::Range<i64> = 5000..50_000;
 
-/// Returns a path of this machine, given without its first `/`.
+/// Turns a path such as `etc/crontab` into a full path below `/`, or below the folder that `SCHED_IMPORT_ROOT` names.
 pub(crate) fn resolve(relative: &str) -> PathBuf {
     let root = std::env::var_os(ROOT_VARIABLE).filter(|root| !root.is_empty());
     root.map_or_else(|| PathBuf::from("/"), PathBuf::from).join(relative)
 }
 
-/// Returns the paths that an import reads. A take-over reads all of the machine's, so that it sees each job as the machine does.
+/// Returns the paths that an import reads. With `--take-over`, these are all crontab or unit paths of this machine, so that the import sees
+/// each job as cron or systemd sees it.
 pub(crate) fn source_paths(args: &Import) -> Result<Vec<PathBuf>, CliError> {
     if !args.paths.is_empty() && !args.take_over {
         return Ok(args.paths.clone());
@@ -63,12 +65,12 @@ pub(crate) fn source_paths(args: &Import) -> Result<Vec<PathBuf>, CliError> {
             )));
         }
     }
-    // `/lib` is often a link to `/usr/lib`.
+    // Remove duplicates, because `/lib` is often a link to `/usr/lib`.
     own.dedup_by_key(|path| fs::canonicalize(path.as_path()).ok());
     Ok(own)
 }
 
-/// Whether a job comes from one of these files and folders.
+/// Whether a job is defined in one of the files or folders in `paths`. An empty list selects every job.
 pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
     let (Origin::CronLine { path, .. } | Origin::Timer { path, .. }) = origin;
     let is_below = |given: &PathBuf| match (fs::canonicalize(path), fs::canonicalize(given)) {
@@ -78,7 +80,8 @@ pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
     paths.is_empty() || paths.iter().any(is_below)
 }
 
-/// Returns the value of `--require host=`, or else the name that the packaged worker has in that label.
+/// Returns the value of `--require host=`. The default is this machine's short host name, which the packaged worker uses as its `host`
+/// label.
 pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
     if let Some((_, host)) = args.require.iter().find(|(key, _)| key == "host") {
         return Ok(host.clone());
@@ -87,12 +90,12 @@ pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
     Ok(name.split('.').next().unwrap_or_default().to_owned())
 }
 
-/// Returns a conversion that adds the path to an error.
+/// Returns a function for `map_err` that adds `path` to an I/O error.
 pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
     move |error| CliError::Failed(format!("{}: {error}", path.display()))
 }
 
-/// Writes a hidden file beside `path`, with the owner and mode of `path` if that exists.
+/// Writes `content` to a hidden temporary file next to `path`. If `path` exists, the temporary file gets the same owner and mode.
 fn write_draft(path: &Path, content: &[u8], mut mode: u32) -> io::Result<NamedTempFile> {
     let mut draft = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
     draft.write_all(content)?;
@@ -105,8 +108,8 @@ fn write_draft(path: &Path, content: &[u8], mut mode: u32) -> io::Result<NamedTe
     Ok(draft)
 }
 
-/// Replaces a file atomically, or creates it with `mode`. This also updates the folder's modification time, which is how cron notices a
-/// changed crontab of a user.
+/// Replaces a file atomically, or creates it with `mode`. This also updates the folder's modification time, which is how cron notices that
+/// a user's crontab has changed.
 pub(crate) fn replace_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<(), CliError> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let replace = || -> io::Result<()> {
@@ -132,20 +135,20 @@ fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
     sched_client::machine::systemctl(arguments).map_err(CliError::Failed)
 }
 
-/// Asks systemd for the `User` of a service, which may be empty. Unit files alone would miss drop-ins from generators and from `systemctl
-/// set-property`.
+/// Asks systemd for the `User` setting of a service. The value may be empty. Reading only the unit files would miss drop-ins from
+/// generators and from `systemctl set-property`.
 pub(crate) fn user_of_service(service: &str) -> Result<Option<String>, CliError> {
     let shown = systemctl(&["show", "--property=User", "--", service])?;
     Ok(shown.lines().find_map(|line| line.strip_prefix("User=")).map(str::to_owned))
 }
 
-/// The state of a timer. Its times have whole seconds.
+/// The state of a systemd timer. Its timestamps have a resolution of one second.
 pub(crate) struct TimerState {
     is_loaded: bool,
     is_persistent: bool,
     pub(crate) is_active: bool,
-    /// When the timer last fired, or else when it was activated. Later occurrences have not started: they may be waiting for a random
-    /// delay.
+    /// The time at which the timer last fired, or its activation time if it never fired. No later occurrence has started. Even an
+    /// occurrence that is already due may still be waiting for the timer's random delay.
     pub(crate) handled_until: Option<Timestamp>,
 }
 
@@ -185,7 +188,7 @@ pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
     check().map_err(|error| CliError::Failed(format!("{}: {error}; run this as root", path.display())))
 }
 
-/// Waits for the part of the minute in which a crontab can be changed safely. Timers need no wait.
+/// Waits for the part of the minute in which a crontab can be changed safely. Returns at once if `origin` is a systemd timer.
 pub(crate) async fn wait_for_quiet_time(origin: &Origin) {
     while matches!(origin, Origin::CronLine { .. }) && !QUIET_MS.contains(&now().as_millis().rem_euclid(60_000)) {
         let left_ms = (QUIET_MS.start - now().as_millis()).rem_euclid(60_000);
@@ -194,7 +197,7 @@ pub(crate) async fn wait_for_quiet_time(origin: &Origin) {
     }
 }
 
-/// Whether the crontab line or timer that a task came from still exists, switched off or not.
+/// Whether the crontab line or timer from which a task was imported still exists, even if it is switched off.
 pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
         Origin::CronLine { path, command, .. } => {
@@ -204,7 +207,7 @@ pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
     })
 }
 
-/// Whether the crontab line or timer that a task came from is switched off by a take-over.
+/// Whether `import --take-over` has switched off the crontab line or timer that a task came from.
 pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
         Origin::CronLine { path, .. } => has_marked_line(&read_crontab(path)?, &take_over_marker(task)),
@@ -226,13 +229,14 @@ pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
         }
         Origin::Timer { unit, .. } => {
             write_drop_in(unit, DROP_IN_TEXT)?;
-            // A service that requires its timer would otherwise be stopped with it.
+            // Ignore dependencies, because otherwise stopping the timer would also stop a service that requires the timer.
             systemctl(&["stop", "--job-mode=ignore-dependencies", "--", unit]).map(drop)
         }
     }
 }
 
-/// Switches the original of a task on. A timer continues with the first occurrence after `handled_until`, also if that has passed.
+/// Switches on the crontab line or timer that a task came from. A timer continues with the first occurrence after `handled_until`, even if
+/// that occurrence is in the past.
 pub(crate) fn switch_on(origin: &Origin, task: &str, handled_until: Timestamp) -> Result<(), CliError> {
     match origin {
         Origin::CronLine { .. } if !is_switched_off(origin, task)? => Ok(()),
@@ -244,12 +248,15 @@ pub(crate) fn switch_on(origin: &Origin, task: &str, handled_until: Timestamp) -
     }
 }
 
-/// Starts a timer so that it continues after `handled_until`, by writing its stamp file and making it persistent for the start. Otherwise
-/// systemd 252 counts from before the take-over, even without `Persistent`, and starts the service at once.
+/// Starts a systemd timer so that it continues with the first occurrence after `handled_until`. This function writes that time to the
+/// timer's stamp file, and sets `Persistent=true` while the timer starts.
+///
+/// Without these steps, systemd 252 would compute the next occurrence from a time before the timer was switched off, and would start the
+/// service at once. It does so even for timers that do not set `Persistent`.
 fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
     let stamp = resolve(&format!("var/lib/systemd/timers/stamp-{unit}"));
     if !TimerState::read(unit)?.is_active {
-        // systemd ignores a stamp in the future.
+        // Write no time later than now, because systemd ignores a stamp file that is dated in the future.
         let time = UNIX_EPOCH + Duration::from_millis(handled_until.min(now()).as_millis().unsigned_abs());
         let file = fs::create_dir_all(stamp.parent().unwrap_or(&stamp)).and_then(|()| File::create(&stamp));
         file.and_then(|file| file.set_modified(time)).map_err(file_error(&stamp))?;
@@ -260,7 +267,7 @@ fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
     if drop_in.exists() {
         fs::remove_file(&drop_in).map_err(file_error(&drop_in))?;
     }
-    // A folder with other drop-ins stays.
+    // Ignore the error, because the folder must stay if it contains other drop-ins.
     let _ = fs::remove_dir(drop_in_folder(unit));
     systemctl(&["daemon-reload"])?;
     if !TimerState::read(unit)?.is_persistent && stamp.exists() {

@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     if let Some(written) = sched_manual::write_if_requested(args::Cli::command) {
         return report(written.map_err(|error| CliError::Failed(error.to_string())));
     }
-    // Wrong usage ends here, with exit code 2; help and version with 0.
+    // Parsing can exit the process: with code 2 for wrong usage, and with code 0 after printing the help or the version.
     let matches = args::command().try_get_matches();
     let parsed =
         matches.and_then(|matches| args::check_namespace_flag(args::Cli::from_arg_matches(&matches)?, &matches));
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
             };
             let hint = hints::usage_hint(&words, unexpected);
             if hint.is_some() {
-                // Drop clap's own suggestion, which goes by spelling: it would offer `shutdown` for `stop`.
+                // Drop clap's own suggestion, which is based on spelling: it would offer `shutdown` for `stop`.
                 error.remove(ContextKind::SuggestedSubcommand);
             }
             let _ = error.print();

@@ -15,7 +15,7 @@ pub(crate) fn print_data<T: Serialize + ?Sized>(
     table: impl FnOnce(&T) -> String,
 ) -> Result<(), CliError> {
     let text = match format {
-        // No text may send control sequences to the terminal.
+        // Escape control characters, so that text in the table cannot control the terminal.
         Format::Table | Format::Wide => escape_controls(&table(value)),
         Format::Json => {
             let json = serde_json::to_string_pretty(value).map_err(std::io::Error::other)?;
@@ -49,23 +49,23 @@ pub(crate) fn print_warning(text: &str) {
     print_message(&format!("schedcli: warning: {text}"));
 }
 
-/// Prints a hint that is only useful to a person.
+/// Prints a hint, but only if standard error is a terminal, because scripts have no use for hints.
 pub(crate) fn print_hint(text: &str) {
     if std::io::stderr().is_terminal() {
         print_message(text);
     }
 }
 
-/// Makes the output of a task safe for a terminal: colours and all other control sequences become visible text, lines stay lines.
+/// Makes the output of a task safe for a terminal. Colours and all other control sequences become visible text. Line breaks are kept.
 ///
-/// Bytes come in chunks; an incomplete character at the end of one is kept for the next.
+/// The output arrives in chunks. If a chunk ends in the middle of a character, those bytes are buffered until the next chunk arrives.
 #[derive(Debug, Default)]
 pub(crate) struct TerminalFilter {
     rest: Vec<u8>,
 }
 
 impl TerminalFilter {
-    /// Returns the text that can be shown after this chunk.
+    /// Takes the next chunk of output, and returns the escaped text that is ready to print.
     pub(crate) fn filter_chunk(&mut self, bytes: &[u8]) -> String {
         self.rest.extend_from_slice(bytes);
         let mut shown = String::with_capacity(self.rest.len());
@@ -75,7 +75,7 @@ impl TerminalFilter {
             shown.push_str(&escape_controls(part.valid()));
             match std::str::from_utf8(part.invalid()) {
                 Ok(_) => {}
-                // The bytes begin a character whose end is in the next chunk.
+                // These bytes are the start of a multi-byte character that continues in the next chunk.
                 Err(error) if error.error_len().is_none() && parts.peek().is_none() => self.rest.extend(part.invalid()),
                 Err(_) => shown.push('\u{fffd}'),
             }
@@ -89,7 +89,7 @@ impl TerminalFilter {
     }
 }
 
-/// Makes control characters visible, except those that end a line or make a column.
+/// Escapes all control characters except newline and tab.
 pub(crate) fn escape_controls(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,7 +1,8 @@
-//! Files of other schedulers: read from the given paths, within limits.
+//! Reads the files of other schedulers from the given paths, with limits on their size and number.
 //!
-//! Root reads crontabs and units that other users write. So folders are read as cron and systemd read them, and never searched: the path
-//! that says whose a file is comes from the operator. A bad file of a user becomes an invalid job, and the import continues.
+//! An import may run as root and read crontabs and units that other users write. A file's path determines which user the file belongs to,
+//! so that path must come from the operator. Folders are therefore read only as deep as cron and systemd read them, and never searched
+//! recursively. If a user's file is bad, it is reported as an invalid job, and the import continues.
 
 use crate::args::{Import, SourceSystem};
 use crate::error::CliError;
@@ -17,20 +18,21 @@ use std::path::{Path, PathBuf};
 
 /// Largest size of all system files together, in bytes.
 const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Largest size of the files of one user, and of a crontab of this machine, in bytes.
+/// Maximum total size of one user's files, in bytes. The same limit applies to each crontab of this machine.
 const USER_FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// Each file of a user counts as at least this many bytes, which limits the number of files.
+/// Each file counts as at least this many bytes towards its user's `USER_FILE_BYTES_MAX`. This also limits the number of files per user.
 const USER_FILE_BYTES_MIN: u64 = 4096;
 /// Maximum number of entries below one given folder.
 const ENTRIES_MAX: usize = 10_000;
-/// Maximum depth of folders with manifests.
+/// Maximum folder depth at which to search for manifests.
 const DEPTH_MAX: usize = 8;
-/// Maximum number of links that lead to each other.
+/// Maximum length of a chain of symbolic links.
 const LINKS_MAX: usize = 4;
-/// Stands for the owner of a folder that has vanished: a user may have moved it away to evade the check. No account has this id.
+/// Placeholder user id for the owner of a folder that has vanished, possibly because a user moved it to evade the ownership check. No real
+/// account has this id.
 const UNKNOWN_AUTHOR: u32 = u32::MAX;
 
-/// Reads the files of an import. `dialect` is the cron of this machine.
+/// Reads the files to import. `dialect` is the cron implementation that this machine uses.
 pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
     let mut reader = Reader { args, dialect, left: TOTAL_FILE_BYTES_MAX, shares: BTreeMap::new() };
     if !reader.has_users() && (args.user.is_some() || args.is_of_system) {
@@ -88,7 +90,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Makes a path absolute if only its absolute form shows whose file it is, as for a relative path inside `/etc/cron.d`.
+    /// Makes `path` absolute if only the absolute form shows whether the file belongs to the system or to a user. An example is a relative
+    /// path inside `/etc/cron.d`.
     fn with_place(&self, path: &Path) -> PathBuf {
         let has_place = |path: &Path| match self.args.system {
             SourceSystem::Crontab => CrontabPlace::of(&path.to_string_lossy()) != CrontabPlace::Unknown,
@@ -130,7 +133,8 @@ impl Reader<'_> {
             (None, Some(UNKNOWN_AUTHOR)) => {
                 return Err(CliError::Usage(format!("{text}: a folder above it has just been moved")));
             }
-            // In a copy from another machine, the same id can be that of another account.
+            // Trust the file's user id only if the file is in that user's home folder. If the file was copied from another machine, the
+            // same id can belong to a different account.
             (None, Some(author)) => Some(find_user_at_home(path, author).ok_or_else(|| {
                 CliError::Usage(format!(
                     "{text}: the user with the id {author} can change it; --user says as whom it runs"
@@ -151,12 +155,12 @@ impl Reader<'_> {
     }
 
     fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
-        // A take-over or undo later writes to this path, so no other user may be able to redirect the link.
+        // Reject a link that another user could redirect, because `--take-over` and `import undo` later write to this path.
         if path.is_symlink() && !is_fixed(path, LINKS_MAX) {
             let why = io::Error::other("is a link that leads through a folder or file which another user can change");
             return Ok(self.decode_or_refuse(path, Err(why)));
         }
-        // A user can delete a crontab at any time.
+        // A missing file does not abort the import, because a user can delete a crontab at any time.
         let checked = open_regular(path).and_then(|file| Ok((find_cron_refusal(path, &file, self.dialect)?, file)));
         let (bytes, why) = match checked {
             Ok((why, file)) => (read_share(file, &mut { USER_FILE_BYTES_MAX }), why),
@@ -168,7 +172,7 @@ impl Reader<'_> {
         Ok(File { refusal: file.refusal.clone().or(ignored), ..file })
     }
 
-    /// Reads a file of the system.
+    /// Reads a system file, and subtracts its size from the byte budget for system files.
     fn read_counted(&mut self, source: impl Read) -> io::Result<Vec<u8>> {
         let bytes = input::read_past_limit(source, self.left)?;
         self.left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
@@ -187,7 +191,8 @@ impl Reader<'_> {
     fn decode(&self, path: &Path, bytes: &[u8]) -> File {
         File {
             path: path.display().to_string(),
-            // A comment may have any encoding. The importers reject jobs that would run with replaced bytes.
+            // Decode lossily, because comments in the file may have any encoding. The importers reject a job if a replacement character
+            // (U+FFFD) ends up in what it would run.
             text: String::from_utf8_lossy(&decode_text_with_bom(bytes)).into_owned(),
             owner: self.args.user.clone(),
             is_of_system: self.args.is_of_system,
@@ -197,7 +202,7 @@ impl Reader<'_> {
     }
 }
 
-/// Reads a file of a user, and subtracts it from the user's share.
+/// Reads a user's file, and subtracts its size from `share`, the user's remaining byte budget.
 fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
     let bytes = input::read_past_limit(source, *share)?;
     let left = share.checked_sub(USER_FILE_BYTES_MIN.max(bytes.len() as u64));
@@ -209,9 +214,11 @@ fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Returns the user, other than root or the operator, who controls what a path leads to. That is the owner of the outermost folder on the
-/// path that such a user owns, or else the owner of the file, if others may write to its folder. Cron's spool folders do not count as
-/// writable: they are sticky, and only `crontab` has their group.
+/// Returns the id of the untrusted user who controls what a path leads to. All users except root and the operator are untrusted.
+///
+/// If untrusted users own folders on the path, the result is the owner of the outermost such folder. Otherwise it is the file's owner,
+/// provided that other users may write to the file's folder. Cron's spool folders do not count as writable, because they are sticky and
+/// only the `crontab` program runs with their group.
 fn find_author(path: &Path) -> Option<u32> {
     let operator = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let trusted = [Some(0), Some(Uid::effective().as_raw()), operator];
@@ -229,26 +236,28 @@ fn find_author(path: &Path) -> Option<u32> {
     })
 }
 
-/// Whether only root and this user can change where a path leads, through all its links.
+/// Whether a path is safe from being redirected by anyone except root and the current user. The check follows all symbolic links on the
+/// path.
 fn is_fixed(path: &Path, links_left: usize) -> bool {
     let mut steps = path.ancestors().filter(|step| !step.as_os_str().is_empty());
     steps.all(|step| match (step.symlink_metadata(), step.read_link(), step.parent()) {
         (Ok(of), ..) if of.uid() != 0 && of.uid() != Uid::effective().as_raw() => false,
         (Ok(_), Ok(target), Some(folder)) => links_left > 0 && is_fixed(&folder.join(target), links_left - 1),
-        // In a sticky folder, only the owner of an entry can replace it.
+        // A folder with the sticky bit is safe even if other users may write to it, because only an entry's owner can replace that entry.
         (Ok(of), ..) => of.mode() & 0o022 == 0 || (of.is_dir() && of.mode() & 0o1000 != 0),
         (Err(_), ..) => false,
     })
 }
 
-/// Returns the name of an account, if the path is in its home.
+/// Returns the name of the user with id `uid`, if `path` is inside that user's home folder.
 fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
     let user = User::from_uid(Uid::from_raw(uid)).ok()??;
     let is_at_home = std::path::absolute(path).ok()?.starts_with(&user.dir) && user.dir.parent().is_some();
     is_at_home.then_some(user.name)
 }
 
-/// Opens a file of a user, unless it links to another user's private file. The content becomes a task, which the user can read.
+/// Opens a file for import on behalf of the user `author`. Fails if the file links to another user's private file, because the content
+/// becomes a task that `author` can read.
 fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::File> {
     let file = open_regular(path)?;
     let is_other_home = |step: &Path| step.symlink_metadata().is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author);
@@ -259,7 +268,7 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
     }
     let is_own = match author {
         Some(author) => file.metadata()?.uid() == author,
-        // In a copied tree, ownership proves nothing, so only a path without links is trusted.
+        // If the folder tree is a copy, its file owners prove nothing. Trust the path only if it contains no symbolic link.
         None => !path.ancestors().any(Path::is_symlink),
     };
     let is_public = || -> io::Result<bool> {
@@ -277,8 +286,7 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
     }
 }
 
-/// Adds the files of a folder, in the order of their names. Links to folders are followed only where systemd does, so that there are no
-/// cycles.
+/// Adds the files in `folder` to `found`, sorted by name. To avoid cycles, it follows links to folders only where systemd follows them.
 fn walk(
     system: SourceSystem,
     folder: &Path,
@@ -309,7 +317,8 @@ fn walk(
     Ok(())
 }
 
-/// Whether a file that was found in a folder belongs to the source system. Files on the command line skip this check.
+/// Whether a file that was found in a folder belongs to the system that is being imported from. Files named on the command line skip this
+/// check.
 fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
     let has_ending = match system {
@@ -324,14 +333,15 @@ fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     has_ending && (path.is_file() || (system == SourceSystem::Systemd && is_empty_unit(path)))
 }
 
-/// Whether a path is a link to `/dev/null`, which masks a unit, or to a file that is missing, as in a copy of another machine's `/etc`.
+/// Whether a path is a link to `/dev/null` or a dangling link. A link to `/dev/null` masks a unit. Dangling links occur in a copy of
+/// another machine's `/etc`.
 fn is_empty_unit(path: &Path) -> bool {
     let is_null = |target: PathBuf| target == Path::new("/dev/null");
     path.is_symlink() && path.canonicalize().ok().is_none_or(is_null)
 }
 
-/// Opens a regular file; a pipe or device could block forever. The type is checked again after opening, because the owner can replace the
-/// file in between.
+/// Opens a file only if it is a regular file, because a pipe or device could block forever. The type is checked again after opening,
+/// because the owner can replace the file in between.
 fn open_regular(path: &Path) -> io::Result<std::fs::File> {
     let check = |of: std::fs::Metadata| {
         if of.is_file() { Ok(()) } else { Err(io::Error::other("is neither a file nor a folder")) }
@@ -348,7 +358,8 @@ fn real_path(path: &Path) -> Option<PathBuf> {
     Some(folder.join(path.file_name()?))
 }
 
-/// Returns the path under which a cron knows a crontab of this machine, or `None` for a copy.
+/// If `path` is one of this machine's installed crontabs, returns the path from which cron reads it. Returns `None` for a copy of a
+/// crontab.
 fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
     let real = real_path(path).filter(|_| find_author(&path.with_file_name("*")).is_none())?;
     let name = real.file_name()?;
@@ -358,7 +369,8 @@ fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Returns why a cron refuses a crontab of this machine. `tests/import/owners.sh` compares these rules with the real programs.
+/// Returns the reason why cron would ignore a crontab on this machine, or `None` if cron accepts it. `tests/import/owners.sh` compares
+/// these rules with the real cron programs.
 fn find_cron_refusal(path: &Path, opened: &std::fs::File, dialect: Dialect) -> io::Result<Option<&'static str>> {
     let (link, file) = (path.symlink_metadata()?, opened.metadata()?);
     let (root, mode) = (machine::resolve("").metadata()?.uid(), file.mode() & 0o7777);

@@ -1,4 +1,4 @@
-//! Tables for people: columns as wide as their content, control characters made visible.
+//! Formats human-readable tables. Each column is as wide as its content, and control characters are escaped.
 //!
 //! Widths are measured in terminal columns, so that wide characters line up. Long cells are cut instead of wrapped; JSON and YAML have the
 //! full values.
@@ -63,7 +63,8 @@ impl Table {
     }
 }
 
-/// Makes control characters visible, so that no text of a task can control the terminal: `\x1b`, `\n`, `\u{202e}`.
+/// Escapes all control characters, so that text from a task cannot control the terminal. They appear as escape sequences such as `\x1b` or
+/// `\u{202e}`. Newlines and tabs are escaped too.
 pub(crate) fn escape_line(text: &str) -> String {
     escape_controls(text).replace('\n', "\\n").replace('\t', "\\t")
 }

@@ -58,22 +58,23 @@ use std::time::Duration;
 /// Number of entries to request in one page.
 const PAGE_ITEMS: u32 = sched_proto::limits::PAGE_ITEMS_MAX;
 
-/// Default of `--deadline`: enough for an election.
+/// Default value of `--deadline`. It is long enough to outlast a leader election.
 const DEADLINE_DEFAULT: &str = "5s";
-/// Default of `--deadline` for a change of members, which can wait for a new node to start and to copy the state.
+/// Default value of `--deadline` for membership changes. Such a change may have to wait until a new node has started and copied the state.
 const MEMBERS_DEADLINE_DEFAULT: &str = "60s";
 
-/// Maximum number of namespaces that the hint for an unknown task lists. With one namespace per machine, hundreds can have that task.
+/// Maximum number of namespaces to suggest when a task name is not found. If each machine has its own namespace, hundreds of namespaces can
+/// have a task with that name.
 const SUGGESTED_NAMESPACES_MAX: usize = 3;
 
-/// The variable with the trace of the process that has started this one, as in W3C's Trace Context.
+/// Environment variable that holds the parent process's trace context, in the W3C Trace Context format.
 const TRACE_VARIABLE: &str = "TRACEPARENT";
 
-/// Advice for when the cluster is not the one of the current context.
+/// Advice shown if the node belongs to a different cluster than the user's current login.
 const OTHER_CLUSTER_ADVICE: &str = "You are logged in to another cluster: see `schedcli context list`. To log in to this one, too, on a node's machine:\n  \
     schedcli login HOST:PORT --data-dir FOLDER --context NAME";
 
-/// Advice for when the user has no token, and no key of this cluster.
+/// Advice shown if the user has neither a token nor this cluster's key.
 const NOT_LOGGED_IN_ADVICE: &str = "You are not logged in to this cluster. Ask an admin for a token (`schedcli token create`), or on a node's machine:\n  \
     schedcli login HOST:PORT --data-dir FOLDER";
 
@@ -123,7 +124,8 @@ fn env_var(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
 
-/// Returns the trace of the process that has started this one. Commands of tasks have one, so the tasks that they enqueue belong to it.
+/// Returns the trace context that the parent process passed in the environment. A task's command is started with a trace context, so any
+/// tasks that the command enqueues join the same trace.
 fn parent_trace() -> Option<TraceContext> {
     std::env::var(TRACE_VARIABLE).ok()?.parse().ok()
 }
@@ -141,9 +143,9 @@ fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<St
     let given = global.endpoint.iter().map(|endpoint| endpoint.trim().to_owned());
     let given: Vec<String> = given.filter(|endpoint| !endpoint.is_empty()).collect();
     match &global.context {
-        // The addresses of an explicit `--context` override the environment variable, but not `--endpoint`.
+        // If the user passes `--context`, that context's addresses override `SCHED_ENDPOINT`. They do not override `--endpoint`.
         Some(_) if is_from_variable => Some(credentials.endpoints().to_vec()),
-        // An empty variable counts as not set, as everywhere. An empty flag is a mistake.
+        // An empty environment variable counts as unset. An empty `--endpoint` is a mistake, so it does not fall back to the default.
         _ if given.is_empty() && (is_from_variable || global.endpoint.is_empty()) => None,
         _ => Some(given),
     }
@@ -171,7 +173,8 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
             Err(suggest_task(&cluster, *error).await.into())
         }
         Err(CliError::About(word, error)) => Err(CliError::About(word, Box::new(suggest_task(&cluster, *error).await))),
-        // Credentials with addresses come from a saved login, which takes precedence over any cluster key on this machine.
+        // If the credentials include node addresses, they come from a saved login. A saved login takes precedence over any cluster key on
+        // this machine.
         Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
             Err(CliError::Advised(error, OTHER_CLUSTER_ADVICE))
         }
@@ -182,7 +185,7 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
     }
 }
 
-/// Adds the task that was probably meant to the rejection of an unknown name.
+/// If `error` reports an unknown task name, adds a hint about which task the user probably meant.
 async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientError {
     let ClientError::Refused(mut failure) = error else {
         return error;
@@ -190,7 +193,8 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
     let name = &failure.unknown_task;
     if !name.is_empty() && name.parse::<u64>().is_err() {
         let mut hint = None;
-        // An unknown name in `--after` has another kind of failure. It gets no such hint, because `--after` cannot cross namespaces.
+        // Suggest other namespaces only for `NotFound`. An unknown name in `--after` has a different failure kind, and `--after` cannot
+        // refer to another namespace.
         if failure.kind() == v1::FailureKind::NotFound {
             hint = suggest_namespace(cluster, name).await;
         }
@@ -207,7 +211,8 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
     ClientError::Refused(failure)
 }
 
-/// Names other namespaces that have a task of this name. It reads one page, which has only tasks that the caller may see.
+/// Returns a hint that lists other namespaces that have a task with this name. It reads only one page of tasks, and that page contains only
+/// tasks that the caller may see.
 async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<String> {
     let request = v1::ListTasksRequest { name: name.to_owned(), limit: PAGE_ITEMS, ..Default::default() };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
@@ -224,7 +229,8 @@ async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<Strin
     (!flags.is_empty()).then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
 }
 
-/// Recognises `QUEUE/JOB`, which lists show in place of a name.
+/// Returns a hint if the user gave `QUEUE/JOB` as a task name. Task lists display queue jobs in that form, but a task cannot be looked up
+/// by it.
 async fn suggest_calls_of_job(cluster: &CommandContext, title: &str) -> Option<String> {
     let (_, job) = title.split_once('/')?;
     let request = v1::ListTasksRequest {
@@ -244,7 +250,7 @@ async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<St
         ..Default::default()
     };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
-    // A dequeued task keeps its name only for its history, so it is not suggested.
+    // Do not suggest dequeued tasks. They keep their names only so that their history can be looked up.
     let names: Vec<&str> = tasks
         .iter()
         .filter(|task| task.state() != v1::TaskState::Terminated)
@@ -315,7 +321,8 @@ fn print_completions(shell: clap_complete::Shell) -> Result<(), CliError> {
     output::write(&script)
 }
 
-/// Refuses to go on without a terminal at which to ask the user. `consequence` says what the command does.
+/// Fails if there is no terminal at which to ask the user for confirmation. `consequence` goes into the error message, and describes what
+/// the command does.
 fn require_terminal(consequence: &str) -> Result<(), CliError> {
     if std::io::stdin().is_terminal() {
         return Ok(());
@@ -347,17 +354,17 @@ impl CommandContext {
         output::print_data(self.global.output, value, table)
     }
 
-    /// Writes one item: as a table of one row for people, and without a list around it for programs.
+    /// Prints a single item. The table formats show it as one row. JSON and YAML show it as an object, not as a list.
     fn print_one<T: Serialize>(&self, item: &T, table: fn(&[T]) -> String) -> Result<(), CliError> {
         self.print(item, |item| table(std::slice::from_ref(item)))
     }
 
-    /// Reads a task: digits are an id, everything else is a name.
+    /// Parses a task argument. A word that has only digits is a task id, and any other word is a task name.
     fn task_ref(&self, word: &str) -> TaskRef {
         TaskRef::parse(word, self.global.namespace())
     }
 
-    /// Returns the namespace, current time and time zone in which the flags of a request are read.
+    /// Returns the namespace, current time and time zone that are used to interpret a request's flags.
     fn request_scope(&self, tz: Option<&str>) -> Result<RequestScope<'_>, CliError> {
         Ok(RequestScope {
             namespace: self.global.namespace.as_deref(),
@@ -366,8 +373,8 @@ impl CommandContext {
         })
     }
 
-    /// Sends each request, which comes with its name for error messages. A failure does not stop the others. Each failure is printed, and
-    /// the first decides the exit code.
+    /// Sends all requests, and continues even if some fail. Each request is paired with a name that identifies it in error messages. Every
+    /// failure is printed, and the first failure determines the exit code.
     async fn call_for_each<R: UnaryRpc>(
         &self,
         requests: impl ExactSizeIterator<Item = (impl ToString, R)>,
@@ -383,12 +390,12 @@ impl CommandContext {
         (replies, outcome)
     }
 
-    /// Reads a task argument into the form that requests take.
+    /// Parses a task argument into the protobuf type that requests use.
     fn wire_task_ref(&self, word: &str) -> Option<v1::TaskRef> {
         Some(to_wire::task_ref(&self.task_ref(word)))
     }
 
-    /// Reads a run, `42:3` or `backup:3`, or else a task.
+    /// Resolves an argument such as `42:3` or `backup:3` to a run. Any other argument refers to a task.
     async fn resolve_task_or_run(&self, word: &str) -> Result<TaskOrRun, CliError> {
         if let Ok(run) = word.parse() {
             return Ok(TaskOrRun::Run(run));
@@ -403,7 +410,7 @@ impl CommandContext {
         Ok(TaskOrRun::Task(self.task_ref(word)))
     }
 
-    /// Reads a run; a task stands for its newest run in one of these states.
+    /// Resolves an argument to a run id. If the argument names a task, returns the task's newest run whose state is in `states`.
     async fn resolve_run(&self, word: &str, states: &[v1::RunState]) -> Result<RunId, CliError> {
         let task = match self.resolve_task_or_run(word).await? {
             TaskOrRun::Run(run) => return Ok(run),
@@ -418,12 +425,12 @@ impl CommandContext {
     }
 }
 
-/// Returns a run's id as the client's calls take it.
+/// Converts a protobuf run id to the type that the client's methods take.
 fn to_core_run_id(run: v1::RunId) -> RunId {
     RunId::new(TaskId(run.task), run.number)
 }
 
-/// Checks names of a flag before anything is sent.
+/// Validates the names given with `flag`, so that an invalid name is rejected before any request is sent.
 fn validate_names<'a>(flag: &str, names: impl IntoIterator<Item = &'a String>) -> Result<(), CliError> {
     names.into_iter().try_for_each(|name| validate::validate_name(flag, name)).map_err(CliError::usage)
 }
@@ -432,7 +439,7 @@ fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
     parse_duration(text).map(Duration::from_millis).map_err(CliError::usage_of(flag))
 }
 
-/// Returns the zone of `--tz`.
+/// Returns the time zone that `--tz` names, or `None` if the flag was not given.
 fn parse_time_zone_flag(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
     tz.map(|name| find_zone(&SystemZones::open(), name)).transpose()
 }
@@ -444,13 +451,14 @@ fn find_zone(zones: &SystemZones, name: &str) -> Result<TimeZone, CliError> {
     })
 }
 
-/// Reads the instant of a flag, in the zone of `--tz`.
+/// Parses a flag's value as an instant. A local time is interpreted in the zone that `--tz` names.
 fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
     let read = sched_document::parse_instant(text, parse_time_zone_flag(tz)?.as_ref());
     read.map_err(|problem| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}"))))
 }
 
-/// Prints the error about one of several items, so that the others can go on. The error of a single item is left to `main`.
+/// If a command handles several items, prints one item's error immediately, so that the caller can continue with the remaining items. If
+/// there is only one item, returns the error for `main` to print.
 fn report_item_error(item: String, error: ClientError, is_single: bool) -> CliError {
     let error = CliError::About(item, Box::new(error));
     if is_single {
@@ -460,7 +468,7 @@ fn report_item_error(item: String, error: ClientError, is_single: bool) -> CliEr
     CliError::AlreadyReported(error.exit_code())
 }
 
-/// Reads a list up to its limit, keeps the entries that `keep` selects, and says if there are more.
+/// Fetches the list entries that `keep` selects, up to the limit in `paging`. Prints a note if there are more entries.
 async fn fetch_list<R: PagedRpc>(
     cluster: &CommandContext,
     request: R,
@@ -475,7 +483,7 @@ async fn fetch_list<R: PagedRpc>(
     Ok(list)
 }
 
-/// Reads the newest runs of a task in these states; none means all.
+/// Fetches a task's newest runs whose state is in `states`. An empty `states` matches all runs.
 async fn newest_runs(
     client: &Client,
     task: &TaskRef,

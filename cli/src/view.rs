@@ -1,6 +1,7 @@
-//! Tables for people. Their data comes from replies, which are also written as JSON and YAML.
+//! Formats replies as human-readable tables. The same replies can also be printed as JSON or YAML.
 //!
-//! The functions here return strings and make no calls. The verb passes one to `output`, which uses it only if the user wants a table.
+//! The functions here only build strings, and never call the cluster. A verb passes such a function to `output`, which calls it only if the
+//! user wants a table.
 
 use crate::table::{Table, escape_line};
 use sched_core::task::{POLICIES, TaskSpec};
@@ -11,13 +12,13 @@ use sched_proto::show::{State, decode_task_spec, next_run_time};
 use sched_proto::v1;
 use std::fmt::{Display, Write as _};
 
-/// Writes a table's cell, which may be empty.
+/// Formats a value for a table cell. A missing or empty value becomes `-`.
 pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     let text = value.map(|value| value.to_string()).filter(|text| !text.is_empty());
     text.unwrap_or_else(|| "-".to_owned())
 }
 
-/// Lists tasks after a change.
+/// Formats a table of the tasks that a command has changed.
 pub(crate) fn format_task_handles(handles: &[v1::TaskReply]) -> String {
     Table::format(["ID", "NAME", "STATE", "NEXT RUN"], handles, |handle| {
         [
@@ -29,7 +30,7 @@ pub(crate) fn format_task_handles(handles: &[v1::TaskReply]) -> String {
     })
 }
 
-/// Lists the tasks of a file.
+/// Formats a table that shows what happened to each task in an applied file.
 pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     Table::format(["ID", "NAME", "STATE", "NEXT RUN", "RESULT"], list, |AppliedTaskView { task, result, note }| {
         let (name, next) = (or_dash(task.name.as_deref()), format_next_run(task));
@@ -50,7 +51,7 @@ fn format_task_state(task: &v1::Task) -> String {
     format_state(state, task.pause.is_some())
 }
 
-/// Writes when a task runs next, taking closed days into account.
+/// Formats a task's next run time. If a calendar blocks that time, the text gives the next allowed time and names the calendar.
 fn format_next_run(task: &v1::TaskReply) -> Option<String> {
     let next = time::format_instant(next_run_time(task.next_run), &task.zone);
     let Some(calendar) = &task.closed_by else {
@@ -65,7 +66,7 @@ fn format_state(state: impl Display, paused: bool) -> String {
     format!("{state}{pause}")
 }
 
-/// Lists tasks, with their namespaces if these differ.
+/// Formats a table of tasks. It has a namespace column only if the tasks are in different namespaces.
 pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool) -> String {
     let namespace = |task: &v1::Task| task.spec.as_ref().map(|spec| spec.namespace.clone()).unwrap_or_default();
     let has_namespaces = tasks.windows(2).any(|pair| namespace(&pair[0]) != namespace(&pair[1]));
@@ -94,7 +95,7 @@ pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool) -> String {
     table.render()
 }
 
-/// Writes one thing as lines of `key  value`; absent values are left out.
+/// Formats the pairs as aligned `key  value` lines. Pairs with a missing or empty value are left out.
 pub(crate) fn format_key_values(pairs: &[(&str, Option<String>)]) -> String {
     let width = pairs.iter().map(|(key, _)| key.len()).max().unwrap_or(0) + 2;
     let mut text = String::new();
@@ -118,7 +119,7 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         let since = clock(Some(pause.since_unix_ms)).unwrap_or_default();
         format!("since {since}{until} {}", pause.note)
     });
-    // Children take run numbers, but only their parent counts as finished or failed.
+    // Add a note for tasks with child runs, because children count as created runs, but only their parent counts as finished or failed.
     let children = match &details.document {
         Some(document) if document.has("policy.each_worker") => " (including children)",
         _ => "",
@@ -174,14 +175,14 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
     text
 }
 
-/// Fields that the one-line summaries of schedule and action leave out.
+/// Task fields that are missing from the one-line summaries of the schedule and the action.
 const EXTRA_FIELDS: [(&str, &[&str]); 2] = [
     ("schedule", &["not_before", "until", "expires", "count", "jitter", "calendars", "on_closed"]),
     ("action", &["payload", "dir", "env", "secret_env", "user", "header", "secret_header", "secret_input"]),
 ];
 
-/// Lists the fields that a task states besides its schedule and action, each under its name in a document, and the policies that the
-/// cluster's settings gave it.
+/// Formats the task's fields that the one-line schedule and action summaries leave out, under the names that task documents use. Also lists
+/// the policies that the task got from the cluster's settings.
 fn format_extra_fields(details: &TaskDetails, zone: &str) -> String {
     let Some(document) = &details.document else {
         return String::new();

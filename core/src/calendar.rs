@@ -1,9 +1,11 @@
 //! Calendars: named sets of closed days and intervals. A task does not run while one of its calendars is closed.
 //!
-//! A calendar is stored as given: local days of a time zone, and instants. Zone data differs between hosts, so only the leader compiles a
-//! calendar ([`ClosedTimes`]), when an occurrence is due; `apply` checks that no calendar has changed since.
+//! A calendar is stored as the user gave it: as local days in a time zone, and as intervals between instants. Time zone data differs
+//! between hosts, so only the leader converts a calendar into [`ClosedTimes`]. The leader does this when an occurrence is due, and `apply`
+//! checks that no calendar has changed in the meantime.
 //!
-//! A calendar can follow a source ([`CalendarSource`]). The leader reads it every day and sets the calendar if it has changed.
+//! A calendar can take its contents from an iCalendar file ([`CalendarSource`]). The leader reads the file every day, and updates the
+//! calendar if the contents have changed.
 
 use crate::limits;
 use crate::schedule::{ClosedTimes, Interval, ScheduleError, Zones, day_bounds, merge_intervals};
@@ -11,78 +13,82 @@ use crate::task::TaskStatus;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A calendar whose last closed time is no further ahead than this has probably been forgotten.
+/// Warning threshold for calendars that are running out. If a calendar's last closed time is at most this far in the future, someone has
+/// probably forgotten to extend the calendar.
 pub const CALENDAR_END_WARNING_MS: i64 = 30 * 86_400_000;
-/// Interval between two readings of a source.
+/// Interval at which a calendar's source file is read again.
 pub const SOURCE_REFRESH_INTERVAL_MS: i64 = 86_400_000;
 /// Delay after the first failed attempt to read a source. Each further delay is three times as long, up to [`SOURCE_RETRY_MS_MAX`].
 const SOURCE_RETRY_MS: i64 = 5 * 60_000;
-/// Longest delay between two attempts.
+/// Longest delay between two attempts to read a calendar's source.
 const SOURCE_RETRY_MS_MAX: i64 = 6 * 3_600_000;
-/// Failed attempts in a row after which an alarm is raised: the source was unavailable for longer than a restart takes.
+/// An alarm is raised once reading a calendar's source has failed this many times in a row. By then, the source has been unavailable for
+/// longer than a restart takes.
 const SOURCE_FAILURES_MAX: u32 = 3;
 
-/// A calendar's definition. Days ascend without duplicates; intervals ascend and do not touch.
+/// A calendar's definition. The days are sorted and unique. The intervals are sorted, and neither overlap nor touch.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CalendarSpec {
     /// Free text.
     pub description: String,
-    /// Time zone of the days, an IANA name.
+    /// IANA name of the time zone in which the calendar's days are interpreted.
     pub zone: String,
     /// Whole local days, as days since 1970-01-01.
     pub days: Vec<i32>,
-    /// Closed intervals.
+    /// Intervals during which the calendar is closed.
     pub intervals: Vec<Interval>,
-    /// Source of the days and intervals, if the calendar follows one.
+    /// The iCalendar file from which the days and intervals are refreshed, if any.
     pub source: Option<Box<CalendarSource>>,
 }
 
-/// An iCalendar file that is read again every day, and how it is read.
+/// Location and import options of an iCalendar file that is read again every day.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CalendarSource {
-    /// Address: http, https, or `file:///` for a file that each node has. It can contain secrets, so viewers do not see it.
+    /// URL of the file: http, https, or `file:///` for a local file that exists on every node. The URL can contain secrets, so it is hidden
+    /// from users with the viewer role.
     pub url: String,
-    /// Zone of days and of times without one, an IANA name. If empty, the file names it.
+    /// IANA time zone for whole days, and for times that specify no zone. If this is empty, the zone named in the file is used.
     pub zone: String,
-    /// Only events with one of these strings count; empty for all.
+    /// Only events that contain one of these strings are imported. If the list is empty, all events are imported.
     pub only: Vec<String>,
-    /// Events with one of these strings do not count.
+    /// Events that contain one of these strings are ignored.
     pub except: Vec<String>,
-    /// Days and intervals that stay open, as people write them.
+    /// Days and intervals that stay open regardless of the events, in the text form that users write.
     pub open: Vec<String>,
-    /// Closes the time outside of the events.
+    /// Whether the calendar is closed outside the events instead of during them.
     pub invert: bool,
     /// Rejects the file if anything in it cannot be read.
     pub strict: bool,
 }
 
 impl CalendarSource {
-    /// Returns the part of a `file:` address after the scheme. Such a source is a file of the nodes.
+    /// Returns the path of a `file:` URL, or `None` for other URLs. The path refers to a local file on each node.
     pub fn file_path(&self) -> Option<&str> {
         self.url.strip_prefix("file://")
     }
 }
 
-/// Result of the last attempts to read a source, and the time of the next one. Each calendar with a source has this record.
+/// The result of recent attempts to read a calendar's source, and the time of the next attempt. Each calendar with a source has this
+/// record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SourceStatus {
-    /// Last successful reading.
+    /// Time at which the source was last read successfully.
     pub read_at: Timestamp,
     /// Time of the next attempt.
     pub next_at: Timestamp,
-    /// Failed attempts since the last successful reading.
+    /// Number of failed attempts since the source was last read successfully.
     pub failures: u32,
-    /// Why the newest attempt failed. Empty if it did not.
+    /// Error message of the latest attempt. Empty if that attempt succeeded.
     pub problem: String,
 }
 
 impl SourceStatus {
-    /// Returns the status after a successful reading.
+    /// Returns the status of a calendar source that was just read successfully.
     pub fn after_success(now: Timestamp) -> Self {
         Self { read_at: now, next_at: now.plus_millis(SOURCE_REFRESH_INTERVAL_MS), failures: 0, problem: String::new() }
     }
 
-    /// Returns the status after a failed attempt.
+    /// Returns the calendar source's new status after a failed attempt to read it.
     #[must_use]
     pub fn after_failure(&self, now: Timestamp, problem: &str) -> Self {
         let delay = SOURCE_RETRY_MS.saturating_mul(3i64.saturating_pow(self.failures));
@@ -94,7 +100,8 @@ impl SourceStatus {
         }
     }
 
-    /// Whether the source must be read now. A time that is too far away was planned by a clock that has been set back since.
+    /// Whether the source must be read now. This is also true if `next_at` is more than one refresh interval ahead, because then the clock
+    /// has been set back.
     pub fn is_due(&self, now: Timestamp) -> bool {
         self.next_at <= now || self.next_at.millis_since(now) > SOURCE_REFRESH_INTERVAL_MS
     }
@@ -125,9 +132,10 @@ impl CalendarSpec {
 pub struct Calendar {
     /// The definition.
     pub spec: CalendarSpec,
-    /// Grows with every change. No two calendars ever have the same generation, not even successive ones of one name.
+    /// Version number that grows with every change. No two calendars ever have the same generation, even if a calendar is deleted and
+    /// created again under the same name.
     pub generation: u64,
-    /// Time of the last change, by leader time.
+    /// Time of the last change, according to the leader's clock.
     pub changed_at: Timestamp,
 }
 
@@ -135,7 +143,7 @@ impl ClosedTimes {
     /// Converts a calendar's days into instants.
     ///
     /// # Errors
-    /// When the zone is unknown.
+    /// Fails if the zone is unknown.
     pub fn compile(spec: &CalendarSpec, zones: &dyn Zones) -> Result<Self, ScheduleError> {
         let mut all = spec.intervals.clone();
         for (from, to) in day_bounds(&spec.days, &spec.zone, zones)? {
@@ -146,7 +154,7 @@ impl ClosedTimes {
     }
 }
 
-/// Returns the calendars that cannot be deleted because of this task: those of a task that has not ended.
+/// Returns the calendars that cannot be deleted because this task uses them. The list is empty if the task has ended.
 pub fn calendars_in_use(status: &TaskStatus) -> &[String] {
     if status.state.is_ended() { &[] } else { &status.bounds.calendars }
 }

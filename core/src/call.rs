@@ -1,4 +1,5 @@
-//! The table of calls: who may make each, which node answers it, and how long it takes. Nodes and clients read it.
+//! The table of all API calls. For each call, it says who may make the call, which node answers it, and how long it takes. Both nodes and
+//! clients use the table.
 //!
 //! Each call is one row, so authorization, forwarding and timeouts cannot disagree about it. The messages of a call are not here, but in
 //! the `.proto` files.
@@ -6,20 +7,20 @@
 use crate::access::Role;
 use serde::{Deserialize, Serialize};
 
-/// What a call needs.
+/// The rights that a caller needs to make a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Permission {
-    /// The caller's role must include this one.
+    /// Required role. The caller's role must include all rights of this role.
     pub role: Role,
-    /// Whether the call concerns all namespaces. Tokens with access to some of them are then refused. Other calls are limited to the
-    /// namespaces of the token: they refuse other namespaces, and leave out their records.
+    /// Whether the call affects all namespaces. If true, a token that is limited to some namespaces is rejected. If false, the call is
+    /// limited to the token's namespaces: requests for other namespaces are rejected, and their records are left out of the reply.
     pub everywhere: bool,
 }
 
 /// The node that answers a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AnsweredBy {
-    /// The node that received it.
+    /// The node that received the call.
     AnyNode,
     /// The leader; other nodes forward the call.
     Leader,
@@ -28,13 +29,14 @@ pub enum AnsweredBy {
 /// Expected duration of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExpectedCallDuration {
-    /// A proposal or a read.
+    /// The call needs one Raft proposal or one read.
     Short,
-    /// Several proposals or reads. A client waits for one node until its deadline, instead of asking the next.
+    /// The call needs several Raft proposals or reads. A client waits for the same node until the call's deadline, instead of trying the
+    /// next node.
     Slow,
-    /// As long as the caller wants.
+    /// The call lasts as long as the caller wants.
     Long,
-    /// As long as the caller wants, and the request is a stream.
+    /// The call lasts as long as the caller wants, and the request is a stream.
     Stream,
 }
 
@@ -63,13 +65,14 @@ macro_rules! calls {
                 match self { $(Call::$name => stringify!($name),)* }
             }
 
-            /// Returns what the call needs; `None` if only the leader itself can make it.
+            /// Returns the permission that the call requires, or `None` if only the leader itself can make the call.
             pub fn permission(self) -> Option<Permission> {
                 let (role, everywhere) = match self { $(Call::$name => (calls!(@role $role), calls!(@everywhere $scope)),)* };
                 role.map(|role| Permission { role, everywhere })
             }
 
-            /// Whether the call changes the state, so that a lost reply leaves its outcome unknown.
+            /// Whether the call changes the cluster's state. If the reply to such a call is lost, the caller cannot know whether the change
+            /// was made.
             pub fn changes_state(self) -> bool {
                 match self { $(Call::$name => calls!(@changes $effect),)* }
             }
@@ -84,7 +87,8 @@ macro_rules! calls {
                 match self { $(Call::$name => ExpectedCallDuration::$length,)* }
             }
 
-            /// Returns what the caller wants to do, in the words of `schedcli`, to follow "cannot".
+            /// Returns a phrase that describes the call in the terms of `schedcli`. Error messages put the phrase after "cannot", as in
+            /// "cannot submit tasks".
             pub fn purpose(self) -> &'static str {
                 match self { $(Call::$name => $purpose,)* }
             }
@@ -110,7 +114,7 @@ calls! {
     DeleteHistory   => Operator,  Namespace, Changes, Leader,  Slow,   "delete the history of tasks";
     GetTask         => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
     ListTasks       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
-    // Only the leader knows the progress of runs, and which workers are connected.
+    // The leader answers the next three calls, because only the leader knows the progress of runs, and which workers are connected.
     GetRun          => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
     ListRuns        => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
     Explain         => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
@@ -149,17 +153,17 @@ calls! {
     DeleteSecret    => Operator,  Namespace, Changes, Leader,  Short,  "manage secrets";
     ListSecrets     => Operator,  Namespace, Reads,   AnyNode, Short,  "manage secrets";
     RotateKey       => Admin,     Cluster,   Changes, Leader,  Slow,   "manage the cluster key";
-    // `token create` begins with this call.
+    // The description in the last column mentions tokens, because `token create` makes this call first.
     GetTrust        => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage tokens or the cluster key";
     Audit           => Admin,     Cluster,   Reads,   AnyNode, Long,   "read the audit log";
-    /// The stream of a worker.
-    // Any node answers a worker, with a redirect, unless the worker cannot reach the leader.
+    /// Opens the stream between a worker and the leader.
+    // A follower redirects the worker to the leader. It forwards this call only if the worker cannot reach the leader.
     Connect         => Worker,    Namespace, Changes, Leader,  Stream, "work as a worker";
     /// Lets a node join.
     Enter           => Node,      Namespace, Changes, Leader,  Short,  "join as a node";
-    /// A command of the leader itself, which no client can ask for.
+    /// A command that the leader itself proposes. Clients cannot make this call.
     Internal        => Leader,    Cluster,   Changes, Leader,  Short,  "act for the cluster";
-    /// Reports events on another node to the leader.
+    /// Lets another node report its events to the leader.
     Report          => Admin,     Cluster,   Changes, Leader,  Short,  "act for the cluster";
     ListGroups      => Viewer,    Namespace, Reads,   AnyNode, Short,  "list groups";
     Watch           => Viewer,    Namespace, Reads,   AnyNode, Long,   "read tasks and runs";
@@ -167,7 +171,7 @@ calls! {
     Timeline        => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
     Backup          => Admin,     Cluster,   Reads,   AnyNode, Long,   "make a backup";
     Upgrade         => Admin,     Cluster,   Changes, Leader,  Short,  "upgrade the cluster";
-    /// Ends the caller's own token.
+    /// Revokes the caller's own token.
     Logout          => Viewer,    Namespace, Changes, Leader,  Short,  "log out";
     Apply           => Submitter, Namespace, Changes, Leader,  Short,  "submit or change tasks";
     CancelAll       => Submitter, Namespace, Changes, Leader,  Short,  "cancel runs";
@@ -176,7 +180,7 @@ calls! {
     SetProvider     => Admin,     Cluster,   Changes, Leader,  Slow,   "manage sign-on";
     DeleteProvider  => Admin,     Cluster,   Changes, Leader,  Short,  "manage sign-on";
     ListProviders   => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage sign-on";
-    /// Creates the token of a person whom a node has identified.
+    /// Creates a token for a person whose identity a node has verified through single sign-on.
     SignOn          => Admin,     Cluster,   Changes, Leader,  Short,  "act for the cluster";
     SetChannel      => Operator,  Cluster,   Changes, Leader,  Short,  "manage channels";
     DeleteChannel   => Operator,  Cluster,   Changes, Leader,  Short,  "manage channels";
@@ -191,7 +195,7 @@ calls! {
 }
 
 impl Call {
-    /// Returns the call with a name of the `.proto` files.
+    /// Looks up a call by the name that it has in the `.proto` files.
     pub fn from_name(name: &str) -> Option<Self> {
         let found = Call::ALL.iter().find(|call| call.name() == name);
         found.copied().filter(|call| *call != Call::Internal)

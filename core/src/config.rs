@@ -1,7 +1,7 @@
-//! Settings of the whole cluster: the defaults of policies that a task does not state, and retention limits. They are replicated.
+//! Replicated settings of the whole cluster: default values for task policies, and retention limits.
 //!
-//! Defaults are settled when a task is accepted: a changed default changes no existing task. Only the default channels hold for all
-//! tasks at once.
+//! Defaults are copied into a task when the task is accepted, so changing a default does not affect existing tasks. The default
+//! notification channels are the exception: a change to them applies to all tasks immediately.
 
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
@@ -10,24 +10,25 @@ use crate::task::{POLICIES, Policy, PolicyField, PolicySpec};
 use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
 
-/// Settings that were changed. The others have their built-in values.
+/// The cluster settings that were set explicitly. All other settings have their built-in values.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Config {
     policy: PolicySpec,
     /// Total number of ended tasks to keep; the oldest are deleted first.
     keep_ended_tasks: Option<u64>,
-    /// Channels for alarms, and for the problems of tasks that name none.
+    /// Default notification channels. They receive alarms, and the problems of tasks that have no channels of their own.
     notify: Option<Vec<String>>,
-    /// Number of callers' request keys that each namespace may have.
+    /// Maximum number of caller-supplied request keys per namespace.
     request_keys_max: Option<u64>,
 }
 
 const KEEP_ENDED_TASKS: &str = "keep_ended_tasks";
 const REQUEST_KEYS_MAX: &str = "request_keys_max";
-/// Key of the default channels.
+/// Name of the setting that lists the default notification channels.
 pub const NOTIFY: &str = "notify";
 
-/// Returns the keys of all settings: the names of the policies that have a default, and a few others.
+/// Returns the keys of all settings. There is one key for each policy that has a default, and a few keys for settings that are not
+/// policies.
 pub fn setting_keys() -> impl Iterator<Item = &'static str> {
     let policies = POLICIES.iter().filter(|policy| policy.built_in_default().is_some());
     policies.map(|policy| policy.name).chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, NOTIFY])
@@ -36,7 +37,7 @@ pub fn setting_keys() -> impl Iterator<Item = &'static str> {
 /// Checks the key of a setting.
 ///
 /// # Errors
-/// Names the known keys, and the one that was probably meant.
+/// Fails if the key is unknown. The error lists the known keys and suggests the closest match.
 pub fn check_setting_key(key: &str) -> Result<(), Rejection> {
     let known: Vec<&str> = setting_keys().collect();
     if known.contains(&key) {
@@ -51,7 +52,7 @@ impl Config {
     /// Returns the current settings.
     ///
     /// # Errors
-    /// When the table cannot be read.
+    /// Fails if the table cannot be read.
     pub fn read(view: &impl View) -> Result<Self, StorageFault> {
         Ok(read_record(view, &Key::Config)?.unwrap_or_default())
     }
@@ -59,7 +60,8 @@ impl Config {
     /// Changes a setting. Values are written as in a task document.
     ///
     /// # Errors
-    /// Names the key, the text, and what is accepted. Nothing is changed.
+    /// Fails without changing anything if the key or the value is invalid. The error names the key, the given text, and the accepted
+    /// values.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), Rejection> {
         check_setting_key(key)?;
         let invalid = |problem| Rejection::invalid(format!("config.{key}"), problem);
@@ -85,7 +87,7 @@ impl Config {
         Ok(())
     }
 
-    /// Gives a setting its built-in value.
+    /// Resets a setting to its built-in default.
     pub fn unset(&mut self, key: &str) {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks = None,
@@ -105,7 +107,7 @@ impl Config {
         }
     }
 
-    /// Whether a setting was changed, to whatever value.
+    /// Whether a setting was set explicitly, even if it was set to its built-in value.
     pub fn is_set(&self, key: &str) -> bool {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks.is_some(),
@@ -127,10 +129,11 @@ impl Config {
         }
     }
 
-    /// Returns the policies of a task that states none.
+    /// Returns the default policies, which apply if a task does not specify its own.
     pub fn policy_defaults(&self) -> Policy {
         let built_in = Policy::default();
-        // A policy that only a newer release knows applies to no task that this one accepts.
+        // Fall back to the built-in defaults if the settings contain a policy that only a newer release knows. Such a policy does not apply
+        // to any task that this release accepts.
         self.policy.apply_to_defaults(&built_in).unwrap_or(built_in)
     }
 
@@ -139,12 +142,12 @@ impl Config {
         self.keep_ended_tasks.unwrap_or(limits::ENDED_TASKS_DEFAULT)
     }
 
-    /// Returns how many request keys of callers each namespace may have.
+    /// Returns the maximum number of caller-supplied request keys per namespace.
     pub fn request_keys_max(&self) -> u64 {
         self.request_keys_max.unwrap_or(limits::REQUEST_KEYS_DEFAULT)
     }
 
-    /// Returns the channels for alarms, and for the problems of tasks that name none.
+    /// Returns the default notification channels. They receive alarms, and the problems of tasks that have no channels of their own.
     pub fn default_channels(&self) -> &[String] {
         self.notify.as_deref().unwrap_or_default()
     }

@@ -7,7 +7,7 @@ use crate::ids::{AttemptToken, RunId, SessionId, TaskId, TaskRef};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A rejection. It is the same on every replica and changes nothing.
+/// The reason why a command was rejected. Every replica computes the same rejection, and a rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The task, run, calendar or worker does not exist.
@@ -24,12 +24,12 @@ pub enum Rejection {
         /// Task that has the name.
         by: TaskId,
     },
-    /// The state does not allow the command.
+    /// The command is not allowed in the current state of its subject, such as a task.
     #[error("{what} is {state}; {expected}")]
     WrongState {
-        /// Subject, for example `task 42`.
+        /// The object that is in the wrong state, for example `task 42`.
         what: String,
-        /// Its state.
+        /// Current state of the object that `what` names.
         state: String,
         /// What is expected instead.
         expected: String,
@@ -68,12 +68,12 @@ pub enum Rejection {
         /// Delay before the next try, in milliseconds.
         retry_after_ms: u64,
     },
-    /// The token is not the current one of the run.
+    /// The attempt token does not belong to the run's current attempt.
     #[error("attempt {token} of run {run} is not current")]
     StaleAttempt {
         /// Run.
         run: RunId,
-        /// Token that the caller named.
+        /// The attempt token that the caller sent.
         token: AttemptToken,
     },
     /// The session does not exist or is closing.
@@ -82,7 +82,7 @@ pub enum Rejection {
         /// Session.
         session: SessionId,
     },
-    /// The worker's journal contradicts the one that its session knows: it was restored or copied.
+    /// The worker's journal contradicts what its session has recorded, which means that the journal was restored or copied.
     #[error(
         "the journal of worker {worker:?} {problem}: it was restored or copied, and cannot be used; join with a new journal"
     )]
@@ -97,7 +97,7 @@ pub enum Rejection {
     NotYours {
         /// Run.
         run: RunId,
-        /// Token that the caller named.
+        /// The attempt token that the caller sent.
         token: AttemptToken,
         /// Name of the calling worker.
         worker: String,
@@ -113,11 +113,11 @@ pub enum Rejection {
     /// A record other than a task has changed since the caller read it.
     #[error("{what} is at generation {actual}, not {expected}; read it again and repeat")]
     Changed {
-        /// Subject, for example `calendar "holidays"`.
+        /// Description of the affected record, for example `calendar "holidays"`.
         what: String,
-        /// Generation that the caller named; 0 if it expected none.
+        /// Generation that the caller expected, or 0 if the caller expected the record not to exist.
         expected: u64,
-        /// Current generation; 0 if it does not exist.
+        /// Current generation, or 0 if the record does not exist.
         actual: u64,
     },
     /// The caller's token is not valid.
@@ -126,16 +126,16 @@ pub enum Rejection {
         /// What is wrong, and what to do.
         problem: String,
     },
-    /// The caller, or the namespace, may not do this.
+    /// The caller lacks the required rights, or the namespace's rules forbid the operation.
     #[error("{problem}")]
     Denied {
-        /// What is missing.
+        /// Message that says which permission is missing.
         problem: String,
     },
-    /// No task has the name.
+    /// There is no task with the given name.
     #[error("task {name:?} in namespace {namespace:?} does not exist")]
     UnknownName {
-        /// Namespace of the name.
+        /// Namespace in which the name was looked up.
         namespace: String,
         /// The name.
         name: String,
@@ -143,11 +143,11 @@ pub enum Rejection {
     /// An upstream task does not exist.
     #[error("{field}: there is no task {name} in namespace {namespace:?}")]
     UnknownUpstream {
-        /// Field that names it.
+        /// Field of the task definition that refers to the upstream task.
         field: String,
         /// Namespace of the downstream task.
         namespace: String,
-        /// Its name or id, as it was given.
+        /// Name or id of the upstream task, as the caller wrote it.
         name: String,
     },
 }
@@ -158,12 +158,12 @@ impl Rejection {
         Rejection::Invalid { field: field.into(), problem: problem.into() }
     }
 
-    /// Returns the rejection of a subject that does not exist.
+    /// Returns the rejection for a request that refers to something that does not exist.
     pub fn not_found(what: impl Into<String>) -> Self {
         Rejection::NotFound { what: what.into() }
     }
 
-    /// Returns the rejection of a task that does not exist.
+    /// Returns the rejection for a request that names a task that does not exist.
     pub fn unknown_task(task: &TaskRef) -> Self {
         match task.clone() {
             TaskRef::Id(id) => Rejection::not_found(format!("task {id}")),
@@ -171,18 +171,19 @@ impl Rejection {
         }
     }
 
-    /// Returns the rejection of a subject that is in the wrong state.
+    /// Builds the rejection for a call whose target, such as a task or run, is in the wrong state.
     pub fn wrong_state(what: impl Into<String>, state: impl Into<String>, expected: impl Into<String>) -> Self {
         Rejection::WrongState { what: what.into(), state: state.into(), expected: expected.into() }
     }
 
-    /// Returns the rejection of a call that exceeds a limit for now.
+    /// Returns the rejection for a call that exceeds a limit now, but may succeed later.
     pub fn overloaded(what: impl Into<String>, retry_after_ms: u64) -> Self {
         Rejection::Overloaded { what: what.into(), retry_after_ms }
     }
 }
 
-/// Damaged data or a disk error below `apply`. It stops the node and is never a replicated reply.
+/// Damaged data or a disk error in the storage that `apply` uses. The fault is local: it stops this node, and never becomes the reply to a
+/// command.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StorageFault {
     /// The tables cannot be read or written.
@@ -206,9 +207,9 @@ pub enum StorageFault {
         "the cluster was upgraded to feature level {used}, this release knows level {known}: start the newer release on this node"
     )]
     Release {
-        /// Level that the cluster uses.
+        /// Feature level that the cluster uses.
         used: u32,
-        /// Highest level of this release.
+        /// Highest feature level that this release supports.
         known: u32,
     },
 }

@@ -34,13 +34,14 @@ pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Returns the first 64 bits of SHA-256. It is resistant to second preimages, so it can stand for a name.
+/// Returns the first 64 bits of SHA-256. The hash can be used in place of a name, because it is hard to find a second input with the same
+/// hash.
 pub fn identity_hash(bytes: &[u8]) -> u64 {
     let digest = Sha256::digest(bytes);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
 }
 
-/// Returns the FNV-1a hash of some bytes. Anyone can compute a collision in seconds.
+/// Returns the FNV-1a hash of some bytes. The hash is not secure: anyone can compute a collision in seconds.
 pub fn stable_hash(bytes: &[u8]) -> u64 {
     let mut hash = Fnv::default();
     hash.add(bytes);

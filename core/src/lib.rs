@@ -1,4 +1,4 @@
-//! The scheduler as a function: tasks, recurrence, commands, `apply`, `plan`, invariants.
+//! The scheduler's deterministic state machine: tasks, recurrence, commands, `apply`, `plan`, invariants.
 //!
 //! It has no I/O, clock, runtime or randomness: time and zone data are inputs.
 //!

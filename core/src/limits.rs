@@ -3,228 +3,258 @@
 //! Every replica applies entries one at a time, so a single unbounded command would stall the cluster. The limits are constants, not
 //! settings of a node, because all replicas must decide alike.
 
-/// Longest task, namespace, label, worker or owner name in bytes: fits easily into an index key.
+/// Maximum length of a task, namespace, label, worker or owner name, in bytes. A name of this length fits easily into an index key.
 pub const NAME_BYTES_MAX: usize = 256;
-/// Labels of one task: each costs an index entry.
+/// Maximum number of labels per task. Each label costs an index entry.
 pub const LABELS_MAX: usize = 32;
 /// Longest description or pause note in bytes.
 pub const TEXT_BYTES_MAX: usize = 4 * 1024;
-/// Largest action (argv, environment, body together) in bytes: it is replicated to every node.
+/// Maximum size of an action (argv, environment and body together), in bytes. The size is limited because the action is replicated to every
+/// node.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
-/// Output tail that is stored with a run's result, in bytes.
+/// A run's result includes the end of its output. This is the maximum size of that excerpt, in bytes.
 pub const OUTPUT_TAIL_BYTES_MAX: usize = 16 * 1024;
-/// Largest result of a run in bytes: it is replicated to every node.
+/// Maximum size of a run's result, in bytes. The size is limited because the result is replicated to every node.
 pub const RESULT_BYTES_MAX: usize = 16 * 1024;
-/// Results that one run gets as inputs, in bytes: they are stored with it, and sent with each attempt.
+/// Maximum total size of the upstream results that a run gets as inputs, in bytes. The inputs are stored with the run and sent with each
+/// attempt.
 pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
-/// Queues that one worker serves.
+/// Maximum number of queues that one worker can serve.
 pub const WORKER_QUEUES_MAX: usize = 32;
-/// Commands in one log entry: bounds the time of one `apply`.
+/// Maximum number of commands in one log entry. This bounds the time needed to apply an entry.
 pub const ENTRY_COMMANDS_MAX: usize = 1024;
-/// Bytes of commands in one log entry: well below the peers' message limit.
+/// Maximum total size of the commands in one log entry, in bytes. This is well below the size limit for messages between nodes.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Largest encoded record or entry that is decoded. One command may exceed the entry target, but not this.
+/// Maximum size of an encoded record or log entry that the decoder accepts. A single large command may exceed `ENTRY_BYTES_MAX`, but never
+/// this limit.
 pub const RECORD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Items of one `Fire`, `Assign`, `Due`, `Drain` or `Retain`: bounds one round of a leader duty.
+/// Maximum number of items in one `Fire`, `Assign`, `Due`, `Drain` or `Retain` command. This bounds the work that the leader does in one
+/// round.
 pub const ITEMS_PER_COMMAND_MAX: usize = 512;
-/// Changes of the tables after which a command with many items, or `SessionExpire`, leaves its other items to the next round: one item can
-/// change thousands of records.
+/// Limit on the table changes made by a batched command or by `SessionExpire`. At this limit, the command stops and leaves its remaining
+/// items for the next round. Limiting the number of items is not enough, because one item can change thousands of records.
 pub const CHANGES_PER_COMMAND_MAX: usize = 20_000;
-/// Changes of the tables after which an entry rejects further requests, which clients then repeat, and results of attempts, which the
-/// leader then proposes again. Only entries whose commands change a hundred records each reach it.
+/// Once a log entry has made this many table changes, its remaining client requests and attempt results are rejected. Clients then repeat
+/// their requests, and the leader proposes the results again. An entry reaches this limit only if its commands change about a hundred
+/// records each.
 pub const ENTRY_CHANGES_MAX: usize = 100_000;
-/// Bytes of a record that count as one more change, so that the limits of changes also bound memory: to about 20 MB and 100 MB.
+/// Writing a large record counts as several table changes: its size divided by this number gives the extra changes. As a result, the change
+/// limits also bound memory use, to about 20 MB per command and 100 MB per log entry.
 pub const BYTES_PER_CHANGE: usize = 1024;
-/// Runs of one task that one `Fire` may create.
+/// Maximum number of runs that one `Fire` command may create for one task.
 pub const RUNS_PER_TASK_FIRING_MAX: usize = 64;
-/// Runs of one session that one `SessionExpire` or `SessionClose` looks at.
+/// Maximum number of runs that one `SessionExpire` or `SessionClose` command examines.
 pub const RUNS_PER_SESSION_EXPIRY_MAX: usize = 512;
-/// Live runs of one task, deferred ones included. Further occurrences are skipped, with a ledger line. Runs of backfills count apart.
+/// Maximum number of unfinished runs per task, including deferred runs. Further occurrences are skipped and recorded in the task's ledger.
+/// Backfill runs are counted separately.
 pub const LIVE_RUNS_MAX: usize = 1000;
-/// Children of one run: one command creates them all.
+/// Maximum number of child runs per parent run. The number is limited because a single command creates all children.
 pub const CHILDREN_MAX: usize = 1000;
-/// Children of one task that have not ended: one command pauses or cancels them all.
+/// Maximum number of unfinished child runs per task. The number is limited because a single command pauses or cancels all of them.
 pub const UNFINISHED_CHILDREN_MAX: usize = 4000;
-/// Output tail that is stored with a finished child, in bytes: a run can have a thousand of them.
+/// Maximum number of bytes from the end of the output that are stored with a finished child run. The limit is low because a parent run can
+/// have a thousand children.
 pub const CHILD_OUTPUT_TAIL_BYTES_MAX: usize = 1024;
-/// How long the cluster remembers a worker without a session: longer than most repairs take.
+/// How long the cluster remembers a worker after its session has ended. This is longer than it takes to repair most machines.
 pub const ABSENT_WORKER_AGE_MS_MAX: i64 = 7 * 86_400_000;
-/// Workers without a session that the cluster remembers of one token: few enough that one token cannot push a run over the limit of
-/// children.
+/// Maximum number of absent workers (workers without a session) that the cluster remembers per access token. A task that runs on every
+/// worker also creates child runs for absent workers. This limit keeps a single token's absent workers from pushing the number of children
+/// above `CHILDREN_MAX`.
 pub const ABSENT_WORKERS_PER_TOKEN_MAX: usize = CHILDREN_MAX / 2;
-/// How long replies to requests of the client library are remembered.
+/// How long the reply to a request is stored, if the request's key was generated by the client library.
 pub const REQUEST_TTL_MS: i64 = 10 * 60 * 1000;
-/// How long replies under a caller's key are remembered.
+/// How long the reply to a request is stored, if the request's key was chosen by the caller.
 pub const CALLER_KEY_TTL_MS: i64 = 24 * 60 * 60 * 1000;
-/// Remembered replies to the client library: more than a cluster can give in that time. At the limit, calls are rejected with a retry
-/// delay; no reply is forgotten early.
+/// Maximum number of stored replies with request keys generated by the client library. This is more than a cluster can produce within
+/// `REQUEST_TTL_MS`. At the limit, new calls are rejected with a retry delay, and no reply is deleted early.
 pub const STORED_REPLIES_MAX: u64 = 100_000_000;
-/// Default number of callers' keys that each namespace may have: 115 a second, at about 150 bytes each.
+/// Default limit on caller-supplied request keys per namespace. Keys are kept for a day, so this allows 115 new keys per second. Each key
+/// takes about 150 bytes.
 pub const REQUEST_KEYS_DEFAULT: u64 = 10_000_000;
-/// Tokens one session may report as held when it opens.
+/// Maximum number of existing attempts that a worker may list when it opens a session.
 pub const SESSION_ATTEMPT_TOKENS_MAX: usize = 10_000;
-/// Slots one worker may offer.
+/// Maximum number of slots (concurrent runs) that one worker may offer.
 pub const WORKER_SLOTS_MAX: u32 = 10_000;
-/// Runs that one worker may prefetch.
+/// Maximum number of runs that one worker may prefetch.
 pub const WORKER_PREFETCH_MAX: u32 = 1000;
-/// Default number of ended tasks kept in the cluster: at some kilobytes each, a few gigabytes on every node.
+/// Default number of ended tasks that the cluster keeps. At a few kilobytes per task, they take a few gigabytes on every node.
 pub const ENDED_TASKS_DEFAULT: u64 = 1_000_000;
-/// Ended runs of one task that one step deletes to keep to its retention count: normally one, more only after a policy change.
+/// Maximum number of ended runs that are deleted in one step when a task has more runs than its retention policy allows. Normally only one
+/// run must be deleted, unless the policy has just changed.
 pub const PRUNED_RUNS_MAX: u32 = 64;
-/// Tasks visited to look for a dependency cycle.
+/// Maximum number of tasks to visit when searching for a dependency cycle.
 pub const CYCLE_SEARCH_MAX: usize = 1000;
-/// LOST runs of one task: beyond this, the oldest counts as failed.
+/// Maximum number of LOST runs per task. If there are more, the oldest LOST run is marked as failed.
 pub const LOST_RUNS_MAX: usize = 1000;
-/// Openings listed in one `SessionOpen`: the unanswered ones and the current one.
+/// Maximum number of nonces in one `SessionOpen`. A worker lists one nonce for its current request to open the session, and one for each
+/// earlier request that got no reply.
 pub const SESSION_OPENINGS_MAX: usize = 64;
-/// Lost workers after which a run fails as `worker_lost`, so that one bad task cannot take down worker after worker.
+/// A run fails as `worker_lost` once this many workers were lost while running it, so that one bad task cannot take down worker after
+/// worker.
 pub const WORKER_LOSSES_MAX: u32 = 5;
-/// Lost workers after which a run is a [suspect](crate::run::queue::Isolation). After one loss, all runs of a dead machine must restart at once.
+/// Number of workers that must be lost while executing a run before the run is [suspected](crate::run::queue::Isolation) of crashing them
+/// and is isolated. A limit of one would isolate every run from a dead machine, and these runs could then not all restart at once.
 pub const SUSPECT_LOSSES_MIN: u32 = 2;
-/// Age up to which an occurrence that came due without a leader is late, not missed.
+/// An occurrence that is overdue by less than this, for example because the cluster had no leader, counts as late instead of missed.
 pub const MISSED_THRESHOLD_MS: i64 = 15_000;
-/// Longest wait within a burst that does not count as lateness. Beyond it the cluster is overloaded, and the missed-run policies reduce the
-/// load.
+/// If many tasks become due at once, a task may wait this long for its turn without counting as late. A longer wait means that the cluster
+/// is overloaded, so the missed-run policies then apply and reduce the load.
 pub const BACKLOG_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
-/// Attempts stored in full in a run's record; older ones are only counted.
+/// Maximum number of attempts that are stored in a run's record. Older attempts are only counted.
 pub const ATTEMPTS_KEPT_MAX: usize = 8;
-/// Blocked runs that one change admits to a group: normally one, more when limits differ or are raised, or runs have no worker.
+/// Maximum number of a group's blocked runs that are unblocked in one step. Normally only one run is unblocked. There can be more if the
+/// runs have different limits, if a limit was raised, or if no worker can take the runs.
 pub const UNBLOCKED_RUNS_MAX: usize = 1000;
-/// Sessions searched for the worker of a run in a group. In a larger cluster, the run counts as having one.
+/// Maximum number of sessions to examine when checking whether any worker can take a run from a concurrency group. If the cluster has more
+/// sessions, a suitable worker is assumed to exist.
 pub const GROUP_WORKER_SEARCH_MAX: usize = 1000;
-/// Largest limit of a group.
+/// Highest concurrency limit that a group can have.
 pub const GROUP_LIMIT_MAX: u32 = 100_000;
-/// Tasks that one task may wait for.
+/// Maximum number of upstream tasks that one task may wait for.
 pub const UPSTREAMS_MAX: usize = 100;
-/// Tasks that one task may need: each costs every run an index entry and a search.
+/// Maximum number of upstream tasks in a task's `needs` policy. Each upstream task costs one index entry and one schedule search per run.
 pub const NEEDS_MAX: usize = 16;
-/// Tasks that may wait for one task: all are released in one step.
+/// Maximum number of downstream tasks that may wait for one upstream task. The number is limited because all of them are released in one
+/// step.
 pub const DEPENDENTS_MAX: u32 = 1000;
-/// Ended upstream runs that may wait for a run of one downstream task: enough for a whole backfill. Further ones get a ledger line.
+/// Maximum size of a downstream task's backlog. The backlog holds the ended upstream runs that the task has not yet followed with a run of
+/// its own. The limit is enough for a whole backfill. Further upstream runs are only recorded in the downstream task's ledger.
 pub const RUNS_TO_FOLLOW_MAX: u64 = BACKFILL_MAX as u64;
-/// Occurrences that one backfill creates.
+/// Maximum number of occurrences in one backfill.
 pub const BACKFILL_MAX: usize = 1000;
-/// Ledger lines kept per task, in addition to its runs.
+/// Maximum number of ledger lines that are kept per task. The task's runs do not count towards this limit.
 pub const LEDGER_LINES_MAX: u64 = 100;
-/// Earlier definitions kept per task: one reply lists them all.
+/// Maximum number of earlier definitions that are kept per task. All of them must fit into one reply.
 pub const REVISIONS_MAX: u64 = 20;
-/// Total size of a task's earlier definitions in bytes: a few of the largest. The newest is kept whatever its size.
+/// Maximum total size of a task's earlier definitions, in bytes. This is enough for a few definitions of maximum size. The newest earlier
+/// definition is kept regardless of its size.
 pub const REVISIONS_BYTES_MAX: usize = 256 * 1024;
 /// Age after which the outcome of an occurrence may be deleted: a year, plus time to review it.
 pub const OUTCOME_AGE_MS_MAX: i64 = 400 * 86_400_000;
-/// Spans in one record of outcomes, which the end of each run writes again. A record with more is split in halves.
+/// Maximum number of spans in one outcome record. Records are kept small because a record is rewritten whenever a run ends. A record that
+/// exceeds the limit is split in half.
 pub const OUTCOME_SPANS_PER_RECORD_MAX: usize = 64;
-/// Records of outcomes of one task: enough for a new span in each minute of 400 days. Beyond it, the oldest are deleted.
+/// Maximum number of outcome records per task. Each record holds many spans (series of occurrences with the same outcome), so this is
+/// enough for one new span every minute for 400 days. Beyond the limit, the oldest records are deleted.
 pub const OUTCOME_RECORDS_MAX: u32 = 20_000;
-/// How long newer runs do not displace a retried run that has ended: time to read its result. Retention reads it again meanwhile.
+/// How long a retried run is protected from deletion after it has ended, even if newer runs fill the task's retention limit. This leaves
+/// time to read its result. During this time, each retention pass has to read the run again.
 pub const RETRIED_RUN_KEPT_MS: i64 = 60 * 60 * 1000;
-/// Parameters of a manual trigger.
+/// Maximum number of parameters for a manually triggered run.
 pub const TRIGGER_PARAMS_MAX: usize = 32;
-/// Names and values of a trigger's parameters in bytes: one step copies them to all downstream tasks.
+/// Maximum total size of a trigger's parameter names and values, in bytes. The size is limited because the parameters are copied to all
+/// downstream tasks in one step.
 pub const TRIGGER_PARAMS_BYTES_MAX: usize = 16 * 1024;
 /// Longest duration in a policy: ten years.
 pub const DURATION_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
-/// Ended runs of one kind that a task may keep.
+/// Maximum number of ended runs that a task may keep, applied separately to finished runs and failed runs.
 pub const KEPT_RUNS_MAX: u32 = 100_000;
-/// Tries of one run.
+/// Maximum number of tries per run.
 pub const TRIES_MAX: u32 = 1000;
-/// Recipients of one mail, copies included: mail relays commonly accept 100.
+/// Maximum number of recipients per mail, including recipients of copies. Mail relays commonly accept 100.
 pub const MAIL_RECIPIENTS_MAX: usize = 100;
 /// Longest mail address in bytes, from SMTP.
 pub const MAIL_ADDRESS_BYTES_MAX: usize = 254;
-/// Longest mail subject in bytes: the longest line of a mail.
+/// Maximum length of a mail subject, in bytes. This is the longest line that a mail may contain.
 pub const MAIL_SUBJECT_BYTES_MAX: usize = 998;
-/// Longest regular expression for a response body, in bytes.
+/// Maximum length, in bytes, of the regular expression that a response body must match.
 pub const EXPECT_REGEX_BYTES_MAX: usize = 1024;
-/// Response headers that one HTTP action can require.
+/// Maximum number of response headers that one HTTP action can require.
 pub const EXPECT_HEADERS_MAX: usize = 16;
 /// Longest user name in bytes: the limit of the operating systems.
 pub const USER_NAME_BYTES_MAX: usize = 32;
 /// Smallest memory limit of a process, in bytes of address space: with less, not even a shell loads.
 pub const PROCESS_MEMORY_BYTES_MIN: u64 = 1024 * 1024;
-/// Smallest open-file limit of a process: stdin, stdout, stderr, and one to load the program.
+/// Lowest allowed limit on a process's open files. A process needs stdin, stdout, stderr, and one more file to load its program.
 pub const PROCESS_FILES_MIN: u32 = 4;
-/// Volumes of one container.
+/// Maximum number of volumes per container.
 pub const VOLUMES_MAX: usize = 32;
 /// Smallest memory limit of a container in bytes: Docker's minimum.
 pub const CONTAINER_MEMORY_BYTES_MIN: u64 = 6 * 1024 * 1024;
-/// Smallest processor limit of a container in thousandths of a processor: Docker's minimum.
+/// Smallest CPU limit for a container, in thousandths of a processor. This is Docker's minimum.
 pub const CONTAINER_MILLICPUS_MIN: u32 = 10;
-/// Snoozes in one round of tries, whatever the policy allows: an executor that always asks for a snooze does not run for ever.
+/// Maximum number of snoozes in one round of tries, regardless of the task's policy. This ends a run whose executor asks for a snooze every
+/// time.
 pub const SNOOZES_MAX: u32 = 10_000;
-/// Shortest snooze in milliseconds: an executor that asks for no delay must not run in a tight loop.
+/// Shortest snooze, in milliseconds. It prevents a tight loop if an executor asks to be run again without delay.
 pub const SNOOZE_MS_MIN: u64 = 1_000;
-/// Calendars of one namespace: one reply lists them all.
+/// Maximum number of calendars per namespace. All of them must fit into one reply.
 pub const CALENDARS_MAX: u64 = 100;
-/// Calendars of all namespaces: with the most entries in each, some hundred MiB.
+/// Maximum number of calendars in the whole cluster. If every calendar is full, they take a few hundred MiB.
 pub const CALENDARS_TOTAL_MAX: u64 = 2000;
-/// Days and intervals of one calendar, which is one record: enough for one day a week over forty years.
+/// Maximum number of days and intervals in one calendar, which is stored as a single record. This is enough for one day a week over forty
+/// years.
 pub const CALENDAR_ENTRIES_MAX: usize = 2000;
-/// Entries in each list of a calendar's source: `only`, `except` and `open`.
+/// Maximum length of a calendar source's `only`, `except` and `open` lists. The limit applies to each list separately.
 pub const CALENDAR_SOURCE_FILTERS_MAX: usize = 32;
-/// Longest stored reason for which a source could not be read, in characters.
+/// Maximum length, in characters, of the error message that is stored if a calendar's source cannot be read.
 pub const SOURCE_PROBLEM_CHARS_MAX: usize = 500;
-/// Calendars of one task: each is checked for each occurrence.
+/// Maximum number of calendars per task. Every occurrence is checked against all of the task's calendars.
 pub const TASK_CALENDARS_MAX: usize = 8;
-/// Tasks named in the error when a calendar is in use and cannot be deleted.
+/// When a calendar cannot be deleted because tasks use it, the error message lists at most this many of those tasks.
 pub const CALENDAR_USERS_NAMED_MAX: usize = 5;
-/// Receivers that a task, a namespace or the cluster names.
+/// Maximum number of notification receivers that can be configured for a task, a namespace or the cluster.
 pub const RECEIVERS_MAX: usize = 4;
-/// Longest URL of a webhook or of a calendar's source in bytes.
+/// Maximum length, in bytes, of the URL of a webhook or a calendar source.
 pub const NOTIFY_URL_BYTES_MAX: usize = 1024;
-/// Age at which a notification is given up.
+/// Age at which an undelivered notification is dropped.
 pub const NOTICE_AGE_MS_MAX: i64 = 24 * 60 * 60 * 1000;
-/// Channels of a cluster: a few for each team.
+/// Maximum number of notification channels in a cluster. This is enough for a few channels per team.
 pub const CHANNELS_MAX: usize = 200;
-/// Problems of one kind in one namespace that the leader may open. Those that `apply` opens are bounded by the number of tasks.
+/// Maximum number of problems that the leader may open per problem kind and namespace. Problems that `apply` opens need no such limit,
+/// because the number of tasks bounds them.
 pub const PROPOSED_PROBLEMS_MAX: usize = 200;
-/// Log entries between two comparisons of the replicas.
+/// Number of log entries between two checkpoints at which the replicas' state hashes are compared.
 pub const COMPARE_INTERVAL_ENTRIES: u64 = 10_000;
-/// Comparison points that are remembered, so that a member that lags a little has one in common with the others.
+/// Number of recent state hash checkpoints that are kept, so that a member that lags a little still shares a checkpoint with the other
+/// members.
 pub const HASH_CHECKPOINTS_KEPT: usize = 4;
-/// Time after which a cluster uses the features of a new release by itself, once all members run it.
+/// Once all members have run a new release for this long, the cluster enables the release's features automatically.
 pub const UPGRADE_AFTER_MS: i64 = 24 * 60 * 60 * 1000;
-/// Drained workers, disconnected ones included: far more than are under repair at a time.
+/// Maximum number of drained workers, including disconnected workers. This is far more than are ever under repair at the same time.
 pub const DRAINED_WORKERS_MAX: usize = 1000;
-/// Access tokens, expired ones included: some ten MiB.
+/// Maximum number of access tokens, including expired tokens. This many tokens take tens of MiB.
 pub const ACCESS_TOKENS_MAX: u64 = 100_000;
-/// How long an expired token is kept, so that its user can still learn that it has expired.
+/// How long an expired token is kept, so that a caller who uses it can be told that it has expired.
 pub const EXPIRED_TOKEN_RETENTION_MS: i64 = 30 * 86_400_000;
-/// Identity providers. Each has a button on the login page.
+/// Maximum number of identity providers. Each provider has a button on the login page.
 pub const PROVIDERS_MAX: usize = 8;
-/// Rules of an identity provider. Each sign-on evaluates all of them.
+/// Maximum number of rules per identity provider. Each sign-on evaluates all rules.
 pub const SIGN_ON_RULES_MAX: usize = 200;
-/// Claims in one rule of an identity provider.
+/// Maximum number of claims in one rule of an identity provider.
 pub const RULE_CLAIMS_MAX: usize = 8;
-/// A sign-on keeps this many of a person's newest tokens, so that nobody can use up the tokens of the cluster.
+/// Maximum number of tokens per person, so that one person cannot exhaust the cluster's token limit. Each sign-on deletes the person's
+/// oldest tokens beyond this number.
 pub const PERSON_TOKENS_MAX: usize = 10;
-/// Lifetime of a login in a browser, and of a sign-on: a working day. A person who has left loses access after it.
+/// How long a browser login or a sign-on stays valid: one working day. A person who has left the organization loses access after this time.
 pub const SESSION_LIFETIME_MS: u64 = 12 * 60 * 60 * 1000;
-/// Time for the pages of an identity provider, and for pasting the command that logs `schedcli` in.
+/// Time limit for each step of a sign-on: for completing the identity provider's pages, and for pasting the command that logs `schedcli`
+/// in.
 pub const SIGN_ON_STEP_MS_MAX: u64 = 10 * 60 * 1000;
-/// Names in one allow list, and ranges of addresses in one rule.
+/// Maximum number of names in one allow list, and maximum number of address ranges in one rule.
 pub const ALLOW_LIST_NAMES_MAX: usize = 100;
-/// Namespaces with rules of their own.
+/// Maximum number of namespaces that have their own rules.
 pub const NAMESPACES_MAX: u64 = 10_000;
-/// Secrets of one namespace: one reply lists them all.
+/// Maximum number of secrets per namespace. The whole list must fit into one reply.
 pub const SECRETS_MAX: usize = 1000;
-/// Secrets of all namespaces: with the largest values, some hundred MiB.
+/// Maximum number of secrets in the whole cluster. If every secret has the maximum size, they take a few hundred MiB.
 pub const SECRETS_TOTAL_MAX: u64 = 10_000;
-/// Largest encrypted value of a secret in bytes: a chain of certificates with its key.
+/// Maximum size of a secret's encrypted value, in bytes. This is enough for a certificate chain with its private key.
 pub const SECRET_BYTES_MAX: usize = 32 * 1024;
-/// Valid cluster keys. Normally there are one or two; a member with a wrong key could add more and more.
+/// Maximum number of valid cluster keys. Normally there are one or two. Without a limit, a member with a wrong key could keep adding keys.
 pub const CLUSTER_KEYS_MAX: usize = 16;
-/// Invalidated cluster keys that are remembered: one for each rotation in an emergency.
+/// Maximum number of invalidated cluster keys that are remembered. Each emergency key rotation invalidates one key.
 pub const INVALID_KEYS_MAX: usize = 1000;
-/// Members that can report that they have stored a cluster key: far more than a cluster has.
+/// Maximum number of members that can be recorded as having stored a cluster key. This is far more members than a cluster has.
 pub const KEY_HOLDERS_MAX: usize = 100;
-/// Lines of each part of the audit log: some hundred MiB.
+/// Maximum number of lines in each part of the audit log. This many lines take a few hundred MiB.
 pub const AUDIT_LINES_MAX: u64 = 1_000_000;
 /// Age at which a line of the audit log is deleted: a year, plus time to review it.
 pub const AUDIT_AGE_MS_MAX: i64 = 400 * 86_400_000;
-/// Records of past minutes that one entry deletes: normally one, more after a time without a leader.
+/// Maximum number of expired per-minute statistics records that one log entry deletes. Normally only one record has expired, but there are
+/// more after a period without a leader.
 pub const MINUTE_RECORDS_DELETED_PER_ENTRY_MAX: usize = 64;
-/// Distinct pairs of caller and call in the refusals of a minute.
+/// Maximum number of distinct (caller, call) pairs for which rejected calls are recorded per minute.
 pub const REFUSAL_RECORDS_PER_MINUTE_MAX: usize = 100;
 
 /// Maximum number of occurrences that `missed = all` runs at once, regardless of the task's own limit.

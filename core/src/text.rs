@@ -1,19 +1,20 @@
 //! Validation of strings, and how error messages quote them.
 //!
-//! Names, URLs and output come from users and end up in terminals, mails and chats. All crates share these helpers, so that they accept and
-//! display the same.
+//! Names, URLs and output come from users and end up in terminals, mails and chats. All crates share these helpers, so that they all accept
+//! the same strings and display them in the same way.
 
 use crate::limits;
 use std::borrow::Cow;
 use std::error::Error;
 
-/// Whether a string can be a name: not too long, and without control characters or spaces at its ends.
+/// Whether a string is a valid name. A name is neither empty nor too long, contains no control characters, and does not begin or end with a
+/// space.
 pub fn is_valid_name(text: &str) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control) && text.trim() == text
 }
 
 /// Whether a string is a plain mail address, `local@domain`, which every relay accepts. Display names, quotes and comments are rejected, so
-/// that what is checked is what is sent.
+/// that the mail is sent to exactly the address that was checked.
 pub fn is_mail_address(text: &str) -> bool {
     let atom = |atom: &str| {
         !atom.is_empty() && atom.bytes().all(|b| b.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&b))
@@ -37,14 +38,14 @@ pub fn is_http_url(text: &str) -> bool {
     has_host && !text.chars().any(|c| c.is_control() || c == ' ')
 }
 
-/// Whether a character is safe to display. Bidirectional controls reorder the text around them, line and paragraph separators break lines,
-/// and zero-width characters hide.
+/// Whether a character is safe to display. Unsafe characters are control characters, bidirectional controls (which reorder text), line and
+/// paragraph separators (which break lines), and zero-width characters (which are invisible).
 pub fn is_safe_to_display(c: char) -> bool {
     !(c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'))
 }
 
-/// Stands for a password.
+/// Placeholder that is shown instead of a password.
 pub const MASK: &str = "***";
 
 /// Masks the passwords of the URLs in a string: `https://ann:***@example.org`.
@@ -67,7 +68,8 @@ pub fn mask_passwords(text: &str) -> String {
     shown
 }
 
-/// Converts a file in UTF-16 to UTF-8, and removes a byte order mark; editors and shells on Windows write both. Other encodings stay.
+/// Converts UTF-16 text to UTF-8, and removes a byte order mark. Editors and shells on Windows write such files. Text in other encodings is
+/// returned unchanged.
 pub fn decode_text_with_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
     let wide = |unit: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
@@ -87,7 +89,7 @@ pub fn truncate_for_message(text: &str) -> String {
     shortened_to(text, 80)
 }
 
-/// Returns at most this many characters of a string, and `…` if it has more.
+/// Truncates a string to `chars_max` characters, and appends `…` if anything was cut off.
 pub fn shortened_to(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         Some((cut, _)) => format!("{}…", &text[..cut]),
@@ -114,9 +116,10 @@ pub fn format_error_chain(error: &dyn Error) -> String {
     text
 }
 
-/// Returns the word that is probably meant: at most two letters differ, or a third of the letters of a long word.
+/// Returns the entry of `known` that is closest to a misspelled word. The two may differ in at most two letters, or in a third of the
+/// letters if the entry is long.
 pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    // Words longer than any known one are not compared: the cost is the product of the lengths.
+    // Give up on a word that is longer than any known word, because the cost of a comparison is the product of both lengths.
     if word.len() > 2 * limits::NAME_BYTES_MAX {
         return None;
     }
@@ -125,7 +128,7 @@ pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     (near.0 <= (near.1.len() / 3).max(2)).then_some(near.1)
 }
 
-/// Counts the letters to add, to leave out or to change.
+/// Returns the Levenshtein distance: the number of letters to insert, delete or replace to turn `a` into `b`.
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -140,7 +143,7 @@ fn edit_distance(a: &str, b: &str) -> usize {
     row[b.len()]
 }
 
-/// Longest escape sequence that is recognized. What is longer is shown as text.
+/// Maximum length of an escape sequence. A longer sequence is shown as ordinary text.
 const SEQUENCE_BYTES_MAX: usize = 64;
 
 /// Returns a line of output without the terminal's colours and other escape sequences.
@@ -154,13 +157,14 @@ pub fn strip_escape_sequences(line: &str) -> String {
     String::from_utf8_lossy(&plain).into_owned()
 }
 
-/// Returns the escape sequence at the beginning of a string without its first character, and its whole length.
+/// Parses the escape sequence at the start of `text`. Returns the bytes after the ESC character, and the length of the sequence including
+/// ESC.
 pub fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
     let after = text.strip_prefix(b"\x1b")?;
     let end = match after.first()? {
-        // Parameters, and a letter.
+        // A CSI sequence consists of parameters and a final letter.
         b'[' => 1 + after[1..].iter().position(|byte| (0x40..=0x7e).contains(byte))?,
-        // A title or link, up to the bell or before the next sequence.
+        // An OSC sequence (a window title or a link) ends with BEL, or before the next ESC.
         b']' => {
             let end = after.iter().position(|byte| *byte == 0x07 || *byte == 0x1b)?;
             end - usize::from(after[end] == 0x1b)

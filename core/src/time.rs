@@ -66,7 +66,8 @@ impl std::str::FromStr for Timestamp {
     }
 }
 
-/// Writes the instants within a string in another form. The cluster writes them as RFC 3339 in UTC, with or without milliseconds.
+/// Finds the timestamps in `text` and reformats each with `write`. It recognizes the format that the cluster uses: RFC 3339 in UTC, with or
+/// without milliseconds.
 pub fn rewrite_instants(text: &str, write: impl Fn(Timestamp) -> String) -> String {
     const INSTANT_LENGTHS: [usize; 2] = ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
     let mut rewritten = String::with_capacity(text.len());

@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 use std::fmt;
 use std::str::FromStr;
 
-/// A span, and the trace that contains it. Its text is the value of the header `traceparent`.
+/// Identifies a span and the trace that contains it. The string form is the value of the HTTP header `traceparent`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct TraceContext {
     /// Trace id, never 0.
@@ -20,7 +20,7 @@ pub struct TraceContext {
 }
 
 impl TraceContext {
-    /// Returns the first span of a new trace. Both ids depend only on `seed`, so that each leader computes the same.
+    /// Returns the first span of a new trace. Both ids depend only on `seed`, so that each leader computes the same ids.
     pub fn new(seed: &[u8], sampled: bool) -> Self {
         let hash: [u8; 32] = Sha256::digest(seed).into();
         let (mut trace, mut span) = ([0; 16], [0; 8]);
@@ -29,7 +29,7 @@ impl TraceContext {
         Self { trace: u128::from_be_bytes(trace).max(1), span: u64::from_be_bytes(span).max(1), sampled }
     }
 
-    /// Returns a span below this one, in the same trace. Its id depends only on this span and `seed`.
+    /// Returns a child span in the same trace. Its id depends only on this span and `seed`.
     #[must_use]
     pub fn child(self, seed: &[u8]) -> Self {
         let seed = [&self.trace.to_be_bytes()[..], &self.span.to_be_bytes(), seed].concat();
@@ -44,7 +44,7 @@ impl fmt::Display for TraceContext {
     }
 }
 
-/// Error for text that is not a trace context. Callers ignore such text, as the recommendation demands.
+/// Error for text that is not a trace context. Callers ignore such text, as the W3C standard requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not a trace context; expected for example 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")]
 pub struct ParseTraceContextError;
@@ -53,7 +53,7 @@ impl FromStr for TraceContext {
     type Err = ParseTraceContextError;
 
     fn from_str(text: &str) -> Result<Self, ParseTraceContextError> {
-        // Only lower-case digits are valid.
+        // Hexadecimal digits must be lower case.
         let hex = |part: Option<&str>, length: usize| {
             let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
             part.filter(|part| part.len() == length && part.bytes().all(is_digit))
@@ -63,7 +63,7 @@ impl FromStr for TraceContext {
         let mut parts = text.split('-');
         let version = hex(parts.next(), 2)?;
         let (trace, span, flags) = (hex(parts.next(), 32)?, hex(parts.next(), 16)?, hex(parts.next(), 2)?);
-        // Later versions may add fields at the end. 255 is invalid.
+        // Versions after 0 may have more fields at the end. Version 255 is invalid.
         let is_known = version != 0xff && (version != 0 || parts.next().is_none());
         let span = u64::try_from(span).map_err(|_| ParseTraceContextError)?;
         if !is_known || trace == 0 || span == 0 {

@@ -13,7 +13,7 @@ CHANGES = [datetime(2021, *day) for day in [(3, 14), (3, 28), (4, 4), (9, 26), (
 
 
 def schedule(rng, change):
-    """Returns a schedule and its occurrences. A repeated time is the first one, and a skipped one has the earlier offset."""
+    """Returns a schedule and its occurrences. At a clock change, an ambiguous or skipped local time uses the earlier UTC offset."""
     name = rng.choice(ZONES)
     zone = tz.gettz(name)
     days = rng.choice(["DAILY", "DAILY", "DAILY;INTERVAL=3", "WEEKLY;BYDAY=SU,WE", "MONTHLY;BYMONTHDAY=1,-1"])

@@ -1,5 +1,5 @@
-//! Changes some fields of a stored task, for `schedcli update` and for merge patches. The task is written as a document, changed and read
-//! again, so a change passes the same checks as a new task.
+//! Changes some fields of a stored task, for `schedcli update` and for merge patches. The task is converted to a document, and the document
+//! is changed and parsed again. This way, a change passes the same checks as a new task.
 
 use crate::document::{self, Document};
 use crate::field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, is_within, name};
@@ -16,13 +16,13 @@ impl Document {
     }
 }
 
-/// Returns the stored task with the given fields, and without the fields that are `unset`.
+/// Returns a copy of the stored task in which the fields in `given` are set and the fields in `unset` are removed.
 ///
-/// The task is written as a document, the given fields are merged into it, and the result is read like any other document. The schedule and
-/// the action are taken from the stored task where nothing of them changes.
+/// The task is converted to a document, the given fields are merged into it, and the result is parsed like any other document. If no field
+/// of the schedule changes, the stored schedule is kept. The same applies to the action.
 ///
 /// # Errors
-/// Names the field and what would be accepted.
+/// The error names the invalid field and says what would be accepted.
 pub fn apply_changes(
     stored: &TaskSpec,
     given: &Document,
@@ -44,11 +44,12 @@ pub fn apply_changes(
     rebuild_task(stored, &merged, changes, context)
 }
 
-/// Returns the stored task after a merge patch of its document (RFC 7396): `null` removes a field, objects are merged, everything else is
-/// replaced. A new form of the schedule, and another kind of action, take the place of the old one, which need not be removed.
+/// Applies a JSON merge patch (RFC 7396) to the stored task's document and returns the resulting task. `null` removes a field, objects are
+/// merged, and everything else is replaced. If the patch sets another kind of schedule or action, the fields of the old kind are removed
+/// automatically.
 ///
 /// # Errors
-/// Names the field and what would be accepted.
+/// The error names the invalid field and says what would be accepted.
 pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Rejection> {
     let given = document_from_json(&strip_removals(patch, "")?)?;
     let before = Document::from_spec(stored);
@@ -81,7 +82,7 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
         if value.is_null() {
             check_field_path(&place)?;
         } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {
-            // The keys inside a JSON value are not fields, so they are not checked.
+            // The keys inside a JSON value are not fields of the task document, so they are not checked.
             given.insert(key.clone(), value.clone());
         } else {
             given.insert(key.clone(), strip_removals(value, &place)?);
@@ -90,7 +91,7 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
     Ok(Value::Object(given))
 }
 
-/// Refuses to remove a field that no document has: it is a typing error.
+/// Checks the path of a field that the caller wants to remove. An unknown path is rejected as a typo.
 fn check_field_path(place: &str) -> Result<(), Rejection> {
     // Keys that a document accepts as other names for fields.
     const ALIAS_PATHS: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
@@ -128,7 +129,7 @@ fn merge_json(target: &mut Value, patch: &Value) {
     }
 }
 
-/// Reads a changed document. The schedule and the action are taken from the stored task where nothing of them changes.
+/// Parses a changed document into a task. If no field of the schedule changes, the stored schedule is kept. The same applies to the action.
 fn rebuild_task(
     stored: &TaskSpec,
     merged: &Document,
@@ -149,14 +150,15 @@ fn rebuild_task(
     Ok(task)
 }
 
-/// Removes the fields that do not fit a new form of the schedule, and all fields of an action of another kind.
+/// Removes the fields from `merged` that conflict with `given`. If `given` sets a kind of schedule, the schedule fields that do not fit
+/// that kind are removed. If `given` sets another kind of action, all fields of the old action are removed.
 fn remove_incompatible_fields(merged: &mut Document, given: &Document) {
     if let Some(form) = SCHEDULE_FIELDS.into_iter().find(|form| given.has(form)) {
         merged.retain(|field| !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form));
     }
     if let Some(kind) = ACTION_FIELDS.into_iter().find(|kind| given.has(kind))
         && !merged.has(kind)
-        // A container without a command of its own can get one.
+        // Adding a command to a container action does not change the kind of the action.
         && !(kind == name::ACTION_COMMAND && merged.has(name::ACTION_IMAGE))
     {
         merged.retain(|field| !field.name.starts_with("action."));

@@ -1,6 +1,6 @@
-//! Days and intervals of calendars as people write them.
+//! Parses the days and intervals that users enter for calendars.
 //!
-//! This module only parses them; `sched-core` decides which occurrences a calendar closes.
+//! `sched-core`, not this module, decides which occurrences a calendar blocks.
 
 use crate::parse_instant;
 use jiff::tz::TimeZone;
@@ -8,13 +8,14 @@ use sched_core::schedule::{Interval, Zones, day_bounds};
 use sched_proto::show::parse_epoch_day;
 use std::ops::RangeInclusive;
 
-/// Maximum number of days in a range. It is more than a calendar can hold, and limits the memory for a wrong range.
+/// Maximum number of days in a range. This is more than a calendar can hold. The limit only keeps a mistyped range from using too much
+/// memory.
 const RANGE_DAYS_MAX: i32 = 10_000;
 
-/// Reads a day, or the days from one to another: `2027-12-24..2027-12-26`. They count from 1970-01-01.
+/// Parses a single day, or a range such as `2027-12-24..2027-12-26`. The result is in days since 1970-01-01.
 ///
 /// # Errors
-/// Describes the problem, with an example.
+/// The error describes the problem and gives an example.
 pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
     let problem = |what: &str| format!("{text:?} {what}");
     let (first, last) = text.split_once("..").unwrap_or((text, text));
@@ -33,7 +34,7 @@ pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
 /// Reads an interval, `FROM/TO`. Local times are in `zone`.
 ///
 /// # Errors
-/// Describes the problem, with an example.
+/// The error describes the problem and gives an example.
 pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
     let problem =
         |what: &str| format!("{text:?} {what}; expected for example 2027-03-01T18:00:00Z/2027-03-02T06:00:00Z");
@@ -47,10 +48,10 @@ pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
     Ok(Interval { from, to })
 }
 
-/// Reads times that stay open, whatever a calendar's file says: days, and intervals.
+/// Parses the days and intervals in which tasks may run even if the calendar's source file blocks them.
 ///
 /// # Errors
-/// When a string is neither, or the zone is unknown.
+/// Fails if a string is neither a day range nor an interval, or if the time zone is unknown.
 pub fn parse_open_times(texts: &[String], zone: &str, zones: &dyn Zones) -> Result<Vec<Interval>, String> {
     let local = zones.zone(zone).ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
     let mut open = Vec::new();

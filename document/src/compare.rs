@@ -1,15 +1,16 @@
-//! Differences between a stored task and the one that a document describes. Policies that a document leaves to the cluster's defaults never
-//! count as a difference, even if the defaults have changed.
+//! Differences between a stored task and the task that a document describes. Policies that a document leaves to the cluster's defaults
+//! never count as a difference, even if the defaults have changed.
 
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Schedule};
 use sched_core::task::TaskSpec;
 
-/// How far the leader's clock may have moved between computing a relative start and accepting the task.
+/// The leader converts a relative start time to an absolute time before it accepts a task. This is how far its clock may move between these
+/// two steps.
 const RELATIVE_START_TOLERANCE_MS: i64 = 60_000;
 
-/// Returns the parts in which a stored task differs from the requested one. `starts_when_accepted` is as in [`crate::Task`].
-/// `accepted_at` is when the task got its schedule.
+/// Returns the names of the parts in which `stored` differs from `wanted`. For `starts_when_accepted`, see [`crate::Task`]. `accepted_at`
+/// is the time at which the stored schedule was set.
 pub fn differences(
     wanted: &TaskSpec,
     starts_when_accepted: bool,
@@ -43,7 +44,8 @@ fn is_same_bounds(wanted: &Bounds, stored: &Bounds) -> bool {
     plain(wanted) == plain(stored)
 }
 
-/// Whether a stored schedule is the requested one, as it was resolved when it was accepted.
+/// Whether the stored schedule matches the requested schedule. A delay or a default start in the request is compared as if it had been
+/// submitted at `accepted_at`.
 fn is_same_schedule(wanted: &TaskSpec, starts_when_accepted: bool, stored: &Schedule, accepted_at: Timestamp) -> bool {
     match (&wanted.schedule, stored) {
         (Schedule::In { .. }, Schedule::At(at)) => match wanted.schedule.clone().resolve_delay(accepted_at) {

@@ -1,4 +1,4 @@
-//! A task document in memory, and its place in JSON and YAML.
+//! A task document in memory, and its conversion from and to JSON and YAML.
 //!
 //! Values stay strings here, keyed by field name, so that flags and files fill the same structure and can be merged. The serde code is
 //! written by hand, because it follows the table of fields and suggests corrections. Values are interpreted later, in `task`.
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 
-/// A task as it was written: a string for each item of each field. Absent fields have their defaults.
+/// A task as the user wrote it, before the values are parsed. Each field holds one string per item. Defaults apply to absent fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Document {
     texts: BTreeMap<&'static str, Vec<String>>,
@@ -23,35 +23,35 @@ pub struct Document {
 }
 
 impl Document {
-    /// Whether nothing is written.
+    /// Whether no field is set.
     pub fn is_empty(&self) -> bool {
         self.texts.is_empty() && self.bytes.is_empty()
     }
 
-    /// Whether something is written for a field.
+    /// Whether the field is set.
     pub fn has(&self, name: &str) -> bool {
         debug_assert!(field(name).is_some(), "{name} is a field");
         self.texts.contains_key(name) || self.bytes.contains_key(name)
     }
 
-    /// Whether something is written for a field of this part, for example `schedule`.
+    /// Whether any field is set in the section `part`, for example `schedule`.
     pub fn has_section(&self, part: &str) -> bool {
         let mut names = self.texts.keys().chain(self.bytes.keys());
         names.any(|name| is_within(name, part))
     }
 
-    /// Returns the text of a field; the first item of a list.
+    /// Returns the text of a field. If the field is a list, returns its first item.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.list(name).first().map(String::as_str)
     }
 
-    /// Returns all items of a field. Those of a mapping have the form `KEY=VALUE`.
+    /// Returns all items of a field. If the field is a mapping, each item has the form `KEY=VALUE`.
     pub fn list(&self, name: &str) -> &[String] {
         debug_assert!(field(name).is_some(), "{name} is a field");
         self.texts.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the size of all its strings, with a separator for each.
+    /// Returns the total size of the document's strings in bytes, counting one separator byte per string.
     pub(crate) fn text_bytes(&self) -> usize {
         self.texts.values().flatten().map(|text| 1 + text.len()).sum()
     }
@@ -61,7 +61,7 @@ impl Document {
         self.bytes.get(name).map(Vec::as_slice)
     }
 
-    /// Returns a field whose content neither YAML nor JSON can hold, if there is one.
+    /// Returns the name of the first field whose binary content cannot be represented in YAML or JSON.
     pub fn find_binary_field(&self) -> Option<&'static str> {
         let is_held = |name: &str, bytes: &[u8]| {
             let is_json = field(name).is_some_and(|field| field.form == ValueKind::Json);
@@ -71,7 +71,7 @@ impl Document {
         found.map(|(name, _)| *name)
     }
 
-    /// Writes a field; an empty list leaves it out.
+    /// Sets a field. An empty list removes the field.
     pub fn set(&mut self, field: &'static Field, items: Vec<String>) {
         self.bytes.remove(field.name.as_str());
         if items.is_empty() {
@@ -98,7 +98,7 @@ impl Document {
         }
     }
 
-    /// Lays another document over this one: mappings by their keys, everything else as a whole.
+    /// Merges `over` into this document. Mappings are merged key by key. Any other field in `over` replaces the existing value.
     pub(crate) fn merge(&mut self, over: &Document) {
         for (name, items) in &over.texts {
             let mut all = Vec::new();
@@ -117,13 +117,14 @@ impl Document {
         }
     }
 
-    /// Removes the values that another document gives in another way: as a secret instead of a string, or the other way round.
+    /// Removes the environment variables and headers that the document `over` sets in the other form: as a secret instead of a plain value,
+    /// or the reverse.
     pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
         let key = |name: &str, item: &String| {
             if name.ends_with("env") {
                 item.split('=').next().unwrap_or_default().to_owned()
             } else {
-                // The names of headers have no case.
+                // Header names are case-insensitive.
                 item.split(['=', ':']).next().unwrap_or_default().trim().to_ascii_lowercase()
             }
         };
@@ -150,7 +151,8 @@ impl Document {
         }
     }
 
-    /// Restores the binary fields of `original` that a round trip through JSON has turned into strings, unless they were changed.
+    /// Copies the binary fields back from `original`, because a round trip through JSON turns them into strings. A field whose value was
+    /// changed in between is left alone.
     pub(crate) fn restore_binary_fields(&mut self, original: &Document) {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
@@ -173,7 +175,7 @@ impl Document {
         self.bytes.retain(|name, _| is_kept(name));
     }
 
-    /// Leaves out a field, or one key of a mapping: `policy.tries`, `labels.team`.
+    /// Removes a field such as `policy.tries`, or one key of a mapping, such as `labels.team`.
     pub(crate) fn unset(&mut self, name: &str) -> Result<(), Rejection> {
         if let Some(field) = field(name) {
             self.set(field, Vec::new());
@@ -218,7 +220,7 @@ impl Serialize for Section<'_> {
                 continue;
             };
             match rest.split_once('.') {
-                // Plain variables are written later, in one mapping with the secret variables.
+                // Skip the plain environment variables here. They are written later, in the same `env` mapping as the secret variables.
                 None if field.name == name::ACTION_ENV && document.has(name::ACTION_SECRET_ENV) => {}
                 None if document.has(&field.name) => {
                     let key = match rest {
@@ -284,13 +286,13 @@ impl Serialize for FieldValue<'_> {
     }
 }
 
-/// Returns references to secrets as a document has them.
+/// Converts `KEY=SECRET` items into secret references, written as mapping entries for a document.
 fn secret_entries(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> {
     let pairs = items.iter().filter_map(|item| item.split_once('='));
     pairs.map(|(key, text)| (key, secret::to_value(text)))
 }
 
-/// Names that other tools have for our fields.
+/// Maps the field names that other tools use to our field names.
 const FIELD_NAMES_OF_OTHER_TOOLS: [(&str, &str); 8] = [
     ("retries", "tries"),
     ("timeout", "time_limit"),
@@ -302,14 +304,14 @@ const FIELD_NAMES_OF_OTHER_TOOLS: [(&str, &str); 8] = [
     ("depends_on", "after"),
 ];
 
-/// A list of tasks, which stands alone at the top of a file.
+/// Top-level key for a list of tasks. A file with this key has no other top-level keys.
 pub(crate) const TASKS_KEY: &str = "tasks";
 
-/// Reads a part of a document into it.
+/// Deserializes one section, such as `schedule`, and stores its fields in `document`.
 pub(crate) struct SectionVisitor<'a> {
     pub(crate) document: &'a mut Document,
     pub(crate) prefix: &'a str,
-    /// Where a list of tasks goes, at the top of a file.
+    /// Receives the list under the key `tasks`. It is `Some` only when the top level of a file is being read.
     pub(crate) tasks: Option<&'a mut Option<Vec<Document>>>,
 }
 
@@ -361,7 +363,8 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
             let name = format!("{}{key_name}", self.prefix);
             let prefix = format!("{name}.");
             if self.visit_secrets(&name, &mut map)? {
-                // `visit_secrets` has read the value. It goes first, because `env` is also an ordinary field.
+                // Nothing is left to do, because `visit_secrets` has read the value. This branch must come first, because the next branch
+                // would also match `env`.
             } else if let Some(field) = field(&name) {
                 if self.document.has(&name) && !field.form.is_list() {
                     return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
@@ -386,7 +389,7 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
 }
 
 impl SectionVisitor<'_> {
-    /// Reads a part of an action whose values can be secrets. Returns `false` for other keys.
+    /// Reads the value for `name` if it is an action field that can contain secrets. For any other name, reads nothing and returns `false`.
     fn visit_secrets<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {
         let (texts, separator, secrets) = match name {
             name::ACTION_ENV => (name::ACTION_ENV, "=", name::ACTION_SECRET_ENV),
@@ -448,12 +451,13 @@ impl<'de> Visitor<'de> for SecretMapVisitor {
     }
 }
 
-/// Whether the previous key was `cron`. YAML ends an unquoted value at a comma, as in `{cron: 0 3 * * 1,2}`.
+/// Whether the previous key was `cron`. If so, the current key may be the rest of the expression, because YAML ends an unquoted value at a
+/// comma, as in `{cron: 0 3 * * 1,2}`.
 fn is_previous_field_cron(seen: &[String]) -> bool {
     seen.last().is_some_and(|last| last == "cron")
 }
 
-/// Whether a key can be an item of a list in a cron expression: `2`, `4-6`, `TUE`.
+/// Whether a key looks like the text after a comma in a cron expression, such as `2`, `4-6` or `TUE`.
 fn is_part_of_cron(key: &str) -> bool {
     const WEEKDAY_AND_MONTH_NAMES: &str = "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
     let first = key.split(['-', ' ', '#']).next().unwrap_or_default().to_ascii_lowercase();
@@ -477,7 +481,7 @@ pub(crate) fn unknown_field_message(prefix: &str, key: &str) -> String {
     }
 }
 
-/// Reads the value of a field with this form.
+/// Deserializes the value of a field. `form` is the expected type of the value.
 struct FieldValueVisitor<'a> {
     form: &'a ValueKind,
     /// Whether the value is an item of a list. An item can be neither a list nor null.
@@ -489,7 +493,7 @@ impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {
         match self.form {
-            // A string that looks like a number is still a string.
+            // Do not let the parser guess the type here, so that text which looks like a number stays a string.
             ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => deserializer.deserialize_option(self),
             ValueKind::Json => Ok(vec![serde_json::Value::deserialize(deserializer)?.to_string()]),
             _ => deserializer.deserialize_any(self),
@@ -592,7 +596,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     }
 }
 
-/// Reads a string that stands in a list or a mapping.
+/// Deserializes a string inside a list or a mapping.
 #[derive(Clone, Copy)]
 struct StringVisitor;
 
@@ -608,7 +612,7 @@ impl<'de> Visitor<'de> for StringVisitor {
     type Value = String;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // YAML takes a string with a colon and a space for a mapping.
+        // Suggest quotes, because YAML parses unquoted text with a colon and a space as a mapping.
         f.write_str("a text; quote one that has a colon, for example \"Name: value\"")
     }
 
@@ -632,7 +636,8 @@ fn read_unique_entries<'de, A: MapAccess<'de>, S: DeserializeSeed<'de> + Copy>(
     Ok(entries)
 }
 
-/// Returns binary content as well as JSON can hold it: as its value in a JSON field, and otherwise as a lossy string.
+/// Converts a field's bytes to JSON. If the field has the JSON type and the bytes are valid JSON, they are parsed. Otherwise they become a
+/// string, with invalid UTF-8 replaced.
 fn bytes_as_json(field: &Field, bytes: &[u8]) -> serde_json::Value {
     match serde_json::from_slice(bytes) {
         Ok(value) if field.form == ValueKind::Json => value,

@@ -19,16 +19,17 @@ pub struct Field {
     pub value: &'static str,
     /// How the value is written.
     pub form: ValueKind,
-    /// The field needs one of these fields; empty if it needs none. `now` stands for a task without a schedule.
+    /// This field is allowed only together with one of the listed fields. An empty list means no restriction. The entry `now` stands for a
+    /// task without a schedule.
     pub with: &'static [&'static str],
-    /// Help text, with other fields in backticks.
+    /// Help text. It puts the names of other fields in backticks.
     pub help: String,
-    /// Returns the member of an action that this field sets. Fields without such a member, such as `action.http`, are read and written by
-    /// hand.
+    /// Returns a reference to the member of `Action` that stores this field. Returns `None` for fields that have their own conversion code,
+    /// such as `action.http`.
     pub(crate) slot: fn(&mut Action) -> Option<ActionFieldRef<'_>>,
 }
 
-/// A reference to a member of an action. The variant decides how its value is parsed and written.
+/// A reference to one field of an action. The variant decides how the field's value is parsed and written.
 pub(crate) enum ActionFieldRef<'a> {
     Text(&'a mut String),
     Optional(&'a mut Option<String>),
@@ -66,7 +67,7 @@ pub enum ValueKind {
     Number,
     /// `true`, or absent.
     Flag,
-    /// One of these words, each with its meaning.
+    /// One word from a fixed list. Each entry holds an allowed word and its meaning.
     Word(Vec<(&'static str, &'static str)>),
     /// A string, or a list of strings.
     Texts,
@@ -84,7 +85,7 @@ impl ValueKind {
         matches!(self, ValueKind::Texts | ValueKind::Numbers | ValueKind::Command | ValueKind::Map)
     }
 
-    /// Rejects a word that the form does not allow.
+    /// Rejects `text` if this kind is `Word` and `text` is not among the allowed words.
     pub(crate) fn check(&self, text: &str) -> Result<(), String> {
         match self {
             ValueKind::Word(words) if !words.iter().any(|(word, _)| *word == text) => {
@@ -111,7 +112,7 @@ pub const SCHEDULE_FIELDS: [&str; 8] = [
     name::SCHEDULE_AFTER_EACH,
 ];
 
-/// Fields that select the kind of an action. Only `action.command` can be combined with another one: an image.
+/// Fields that select the kind of an action. They exclude each other, except that `action.command` can be combined with `action.image`.
 pub const ACTION_FIELDS: [&str; 7] = [
     name::ACTION_IMAGE,
     name::ACTION_COMMAND,
@@ -134,8 +135,9 @@ const MAIL: &[&str] = &[name::ACTION_MAIL_TO];
 const QUEUE: &[&str] = &[name::ACTION_QUEUE];
 const COMMAND_OR_HTTP: &[&str] = &[name::ACTION_COMMAND, name::ACTION_HTTP];
 
-/// Describes all fields but the policies, which `sched-core` has. A row has a constant, a name, a placeholder and a form; after `of` the
-/// fields of which it needs one; after `=>` its [`ActionFieldRef`] in each kind of action; and its help text.
+/// Declares all fields except the policies, which `sched-core` declares. A row starts with a constant, a name, a placeholder and a value
+/// kind. An optional `of` lists other fields, of which one must also be set. An optional `=>` gives the field's [`ActionFieldRef`] for each
+/// kind of action. The help text comes last.
 macro_rules! rows {
     ($($constant:ident $name:literal $value:literal $form:ident $(($words:expr))? $(of $with:expr)?
         $(=> $slot:ident($($kind:ident.$member:ident$(.$inner:ident)?),+))?, $help:literal;)*) => {
@@ -326,17 +328,17 @@ static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
     field_rows().into_iter().chain(policies).collect()
 });
 
-/// Returns all fields, in the order of help texts and documents.
+/// Returns all fields, in the order in which help texts and documents list them.
 pub fn fields() -> &'static [Field] {
     &FIELDS
 }
 
-/// Returns the field with a name.
+/// Looks up a field by its name.
 pub fn field(name: &str) -> Option<&'static Field> {
     fields().iter().find(|field| field.name == name)
 }
 
-/// Whether the field `name` lies below `section`, as `schedule.cron` lies below `schedule`.
+/// Whether the field `name` belongs to `section`. For example, `schedule.cron` belongs to `schedule`.
 pub(crate) fn is_within(name: &str, section: &str) -> bool {
     name.strip_prefix(section).is_some_and(|rest| rest.starts_with('.'))
 }

@@ -1,18 +1,19 @@
-//! Instants as people write them.
+//! Parses the dates and times that users enter.
 //!
-//! A local time needs an explicit zone, because the machines of user, node and worker may all have different ones.
+//! A local time needs an explicit time zone, because user, node and worker may all be in different zones.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::text::truncate_for_message;
 
-/// Reads RFC 3339 with an offset, or a date with or without a time in a zone.
+/// Parses an RFC 3339 timestamp with an offset, or a local date with an optional time. Local values are interpreted in `zone`.
 ///
-/// Clock changes are handled as in schedules: a skipped local time moves past the gap, and a repeated one means its first occurrence.
+/// Clock changes are handled as in schedules. A local time that the clock skips is moved past the gap. For a local time that occurs twice,
+/// the earlier instant is used.
 ///
 /// # Errors
-/// Describes the problem, with an example.
+/// The error describes the problem and gives an example.
 pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, String> {
     let trimmed = text.trim();
     let at = match trimmed.parse::<jiff::Timestamp>() {
@@ -35,7 +36,8 @@ fn invalid_instant_message(text: &str) -> String {
     )
 }
 
-/// Returns the error for a local time without a zone. Guessing the zone could silently start the task hours off.
+/// Returns the error for a local time without a zone. The zone is not guessed, because a wrong guess would silently start the task hours
+/// early or late.
 fn missing_zone_message(text: &str) -> String {
     let own = TimeZone::system();
     let example = own.iana_name().filter(|name| *name != "UTC" && *name != "Etc/UTC").unwrap_or("Europe/Zurich");

@@ -1,10 +1,11 @@
-//! Tasks as people write them: from flags, YAML and JSON to a task, and back.
+//! Converts flags, YAML and JSON into a task, and back.
 //!
-//! A [`Document`] maps the names of fields ([`fields()`]) to their strings. [`Document::to_task`] reads it, and [`Document::from_spec`]
-//! writes a task. Errors name fields by their path, such as `schedule.cron`. Inside a message the path is in backticks, so that the
-//! command line can replace it by a flag.
+//! A [`Document`] maps field names ([`fields()`]) to string values. [`Document::to_task`] parses a document into a task, and
+//! [`Document::from_spec`] does the reverse. Errors name fields by their path, such as `schedule.cron`. Inside a message the path is in
+//! backticks, so that the command line can replace it by a flag.
 //!
-//! [`request`] has the other requests, and [`view`] the output that is more than one message. The crate prints nothing, and reads no files.
+//! [`request`] builds all other requests. [`view`] builds output that combines several messages. The crate prints nothing, and reads no
+//! files.
 #![forbid(unsafe_code)]
 
 mod change;

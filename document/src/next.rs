@@ -1,6 +1,6 @@
-//! When a schedule occurs, and what it means in words.
+//! Lists the next occurrences of a schedule, and describes the schedule in words.
 //!
-//! This previews a schedule without creating a task. The search itself is that of `sched-core`, so the preview agrees with the scheduler.
+//! This previews a schedule without creating a task. It uses the search in `sched-core`, so the preview agrees with the scheduler.
 
 use sched_core::Timestamp;
 use sched_core::schedule::{ClockBehavior, NextOccurrence, Occurrences, Recurrence, Schedule};
@@ -8,37 +8,37 @@ use sched_proto::show::Instant;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// How far ahead changes of the local clock are listed.
+/// How far into the future to look when listing clock changes in the local time zone.
 const CLOCK_CHANGES_HORIZON_MS: i64 = 2 * 366 * 86_400_000;
 
 /// A schedule in words, with its next occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct ScheduleExplanation {
-    /// Meaning of the schedule.
+    /// The schedule, described in words.
     pub meaning: String,
     /// General effect of clock changes: `untouched`, `wall` or `absolute`.
     pub clock: &'static str,
     /// The next occurrences.
     pub times: Vec<Instant>,
-    /// The next changes of the local clock that touch the schedule.
+    /// The next changes of the local clock that affect the schedule.
     pub clock_changes: Vec<ClockChange>,
 }
 
-/// A change of the local clock that touches a schedule.
+/// A change of the local clock that affects a schedule.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct ClockChange {
     /// When the clock changes.
     pub at: Instant,
-    /// `gap` or `fold`.
+    /// `gap` if local times are skipped, `fold` if they are repeated.
     pub kind: &'static str,
-    /// When the occurrence runs whose local time is skipped or repeated.
+    /// Actual run time of the occurrence whose local time is skipped or repeated.
     pub runs_at: Option<Instant>,
-    /// The same in a sentence.
+    /// A sentence that describes the clock change and its effect.
     pub text: String,
 }
 
 impl ScheduleExplanation {
-    /// Explains a schedule with these occurrences after an instant.
+    /// Builds the explanation of a schedule. `times` holds the next occurrences after the instant `after`.
     pub fn new(
         schedule: &Schedule,
         recurrence: &Recurrence,

@@ -9,7 +9,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use std::fmt;
 use std::marker::PhantomData;
 
-// A doc comment would replace the description of `T` in its schema.
+// This struct has no doc comment, because that would replace the description of `T` in the JSON schema.
 #[allow(missing_docs, reason = "the module explains it")]
 #[derive(JsonSchema, Default, Debug)]
 #[schemars(transparent)]

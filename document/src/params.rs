@@ -1,4 +1,4 @@
-//! Declarations of parameters as people write them.
+//! Parameter declarations, in the form that users write in task documents.
 //!
 //! This module only converts them from and to JSON. `sched_proto::params` checks declarations and values.
 
@@ -15,7 +15,7 @@ pub(crate) struct Declaration {
     /// Explanation for the person who chooses the value
     #[serde(skip_serializing_if = "String::is_empty")]
     help: String,
-    /// Value of runs that are given none; without it, the parameter is required
+    /// Value used if a run does not set the parameter; a parameter without a default is required
     #[serde(skip_serializing_if = "Option::is_none")]
     default: Option<String>,
     /// Allowed values
@@ -26,10 +26,10 @@ pub(crate) struct Declaration {
     pattern: Option<String>,
 }
 
-/// The field `params`. `NAME:` without a mapping declares a required text.
+/// Value of the field `params`. An entry `NAME:` with no value declares a required string parameter.
 pub(crate) type Declarations = Option<BTreeMap<String, Option<Object<Declaration>>>>;
 
-/// Reads the field from its JSON text, which is empty if the field is absent.
+/// Parses the field `params` from JSON. `json` is empty if the field is absent.
 pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
     if json.is_empty() {
         return Ok(ParamSpecs::new());
@@ -52,7 +52,7 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
     Ok(specs.collect())
 }
 
-/// Writes the field as JSON, unless there are no parameters.
+/// Converts the declarations to JSON for the field `params`. Returns `None` if there are no parameters.
 pub(crate) fn write(specs: &ParamSpecs) -> Option<serde_json::Value> {
     let declared = specs.iter().map(|(name, spec)| {
         let ParamSpec { help, default, choices, pattern } = spec.clone();

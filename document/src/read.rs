@@ -3,7 +3,7 @@
 //! A file holds a task, a list of tasks, a list under `tasks`, or several YAML documents of any of these. An error names the file, the
 //! number of the task in it, the line and the field.
 //!
-//! A document that arrives over the network is JSON. Its errors name the field apart from the text.
+//! A document that arrives over the network is JSON. Its errors report the field's path separately from the message.
 
 use crate::document::{Document, SectionVisitor, TASKS_KEY};
 use crate::field::{ValueKind, field};
@@ -16,25 +16,26 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// Reads every task of a file. The ending of `name` decides whether it is JSON. Without an ending, content that begins like JSON and is
-/// JSON is taken for JSON.
+/// Parses all tasks in a file. The extension of `name` decides between JSON and YAML. Without a known extension, the text is read as JSON
+/// if it begins with `{` or `[` and parses as JSON.
 ///
 /// # Errors
-/// Names the invalid part and its position.
+/// The error names the invalid part and its position.
 pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
     read_with_alias_policy(name, text, AliasPolicy::Allowed)
 }
 
-/// Like [`read`], but rejects YAML aliases, with which input from the network could expand to a huge size.
+/// Like [`read`], but rejects YAML aliases, because they would let input from the network expand to a huge size.
 ///
 /// # Errors
-/// Names the invalid part and its position.
+/// The error names the invalid part and its position.
 pub fn read_without_aliases(name: &str, text: &str) -> Result<Vec<Document>, String> {
     read_with_alias_policy(name, text, AliasPolicy::Refused)
 }
 
 fn read_with_alias_policy(name: &str, text: &str, aliases: AliasPolicy) -> Result<Vec<Document>, String> {
-    // Some editors put a byte order mark first, which is not part of the text. Of files that were joined, each may begin with one.
+    // Remove the byte order mark that some editors put at the start of a file. If files were concatenated, a mark can also appear at the
+    // start of a line.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let joined = text.contains("\n\u{feff}").then(|| text.replace("\n\u{feff}", "\n"));
     let text = joined.as_deref().unwrap_or(text);
@@ -70,12 +71,12 @@ fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {
     require_tasks(name, tasks)
 }
 
-/// Why JSON from the network is not a task document.
+/// Error for JSON from the network that is not a valid task document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ParseError {
-    /// Place of the mistake, for example `[3].policy.tries`. Empty for the whole text.
+    /// Path of the invalid field, for example `[3].policy.tries`. It is empty if the error concerns the whole input.
     pub field: String,
-    /// What is wrong, and what would be accepted.
+    /// Message that says what is wrong and what would be accepted.
     pub problem: String,
     /// Whether the input is not valid JSON at all.
     pub is_malformed: bool,
@@ -92,10 +93,10 @@ impl ParseError {
     }
 }
 
-/// Reads every task of a JSON text: one, or a list of them.
+/// Parses JSON that holds a single task or a list of tasks.
 ///
 /// # Errors
-/// Names the invalid part and its position.
+/// The error names the invalid part and its position.
 pub fn parse(json: &[u8]) -> Result<Vec<Document>, ParseError> {
     let tasks: Tasks = from_json(json)?;
     if tasks.0.is_empty() {
@@ -108,10 +109,10 @@ pub fn parse(json: &[u8]) -> Result<Vec<Document>, ParseError> {
     Ok(tasks.0)
 }
 
-/// Reads the one task of a JSON text. A list is rejected, even if it has only one.
+/// Parses JSON that holds a single task. A list is rejected, even if it contains only one task.
 ///
 /// # Errors
-/// Names the invalid part and its position.
+/// The error names the invalid part and its position.
 pub fn parse_one(json: &[u8]) -> Result<Document, ParseError> {
     if json.trim_ascii_start().starts_with(b"{") {
         return from_json(json);
@@ -121,13 +122,13 @@ pub fn parse_one(json: &[u8]) -> Result<Document, ParseError> {
     Err(ParseError { field: String::new(), problem, is_malformed: false })
 }
 
-/// Largest document or patch in a message. Payloads are limited to much less.
+/// Maximum size of a JSON document or patch inside a protobuf message. The limit for a task's payload is much lower.
 const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
 
-/// Reads JSON that is a field of a message.
+/// Parses the JSON string in a field of a protobuf message.
 ///
 /// # Errors
-/// Names the invalid part, or `field` for the whole text.
+/// The error names the invalid part of the JSON. If the string is invalid as a whole, the error names `field`.
 pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Rejection> {
     if json.len() > MESSAGE_JSON_BYTES_MAX {
         return Err(Rejection::invalid(field, format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes")));
@@ -141,7 +142,7 @@ pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Re
 /// Reads JSON from the network.
 ///
 /// # Errors
-/// Names the invalid part and its position.
+/// The error names the invalid part and its position.
 pub fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
     let mut text = serde_json::Deserializer::from_slice(json);
     let value = serde_path_to_error::deserialize(&mut text);
@@ -151,10 +152,10 @@ pub fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
 }
 
 impl Document {
-    /// Reads the document of a call.
+    /// Parses the task document in an API request.
     ///
     /// # Errors
-    /// Names the invalid part.
+    /// The error names the invalid part.
     pub fn from_message(message: &v1::TaskDocument) -> Result<Self, Rejection> {
         let mut document: Self = parse_field("document", &message.json)?;
         if document.has("request_id") {
@@ -169,7 +170,7 @@ impl Document {
     }
 }
 
-/// Returns an error of a parser in the words of JSON and YAML.
+/// Rewords a parser error, replacing serde's terms "map" and "sequence" with "mapping" and "list".
 fn reword_parser_error(error: &dyn fmt::Display) -> String {
     error
         .to_string()
@@ -184,7 +185,8 @@ fn require_tasks(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, Stri
     Ok(tasks)
 }
 
-/// Adds the location to an error: the parsers add the line and, for YAML, the field.
+/// Prefixes an error with the file name and the number of tasks read so far. The parser's own message already has the line and, for YAML,
+/// the field.
 fn format_error_with_location(name: &str, read: usize, error: &dyn fmt::Display) -> String {
     let error = reword_parser_error(error);
     if read == 0 { format!("{name}: {error}") } else { format!("{name}, after task {read}: {error}") }
@@ -203,7 +205,7 @@ fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
     }
 }
 
-/// One task, or a list of tasks. Read in one pass, so that errors keep their line and field.
+/// One task, or a list of tasks. It is deserialized in a single pass, so that errors can name the line and the field.
 struct Tasks(Vec<Document>);
 
 impl<'de> Deserialize<'de> for Tasks {

@@ -29,7 +29,8 @@ impl JsonSchema for Document {
 pub fn file_schema() -> Value {
     let task = json!({ "$ref": "#/definitions/task" });
     let list = json!({ "type": "array", "items": task });
-    // With `anyOf`, editors would report a misspelt field as a file of the wrong form.
+    // Use `if` and `then` instead of `anyOf`. With `anyOf`, editors would report a misspelt field as an error in the structure of the whole
+    // file.
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "Tasks of sched",
@@ -102,7 +103,7 @@ fn params_schema() -> Value {
     settings.into_generator().subschema_for::<Declarations>().into()
 }
 
-/// Adds the places in which a secret can stand instead of a string.
+/// Adds the properties `env`, `headers` and `input`, which accept a reference to a secret.
 fn add_secret_properties(properties: &mut Map<String, Value>) {
     let secret = json!({
         "type": "object",

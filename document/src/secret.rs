@@ -1,4 +1,4 @@
-//! References to secrets as people write them: `db-password`, or `Bearer {api}` with a string before the value.
+//! References to secrets as people write them: `db-password`, or `Bearer {api}`, which puts a prefix before the value of the secret `api`.
 //!
 //! A document holds only the name of a secret, so it can be exported and shared without revealing the value.
 
@@ -9,7 +9,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use std::fmt;
 
-/// Reads a reference. A brace in a secret's name would be ambiguous.
+/// Parses a secret reference, `NAME` or `PREFIX{NAME}`. A name that contains a brace is rejected, because it would be ambiguous.
 pub(crate) fn read(field: &str, text: &str) -> Result<SecretRef, Rejection> {
     let (prefix, name) = text.strip_suffix('}').and_then(|rest| rest.rsplit_once('{')).unwrap_or(("", text));
     if name.is_empty() || name.contains(['{', '}']) {
@@ -19,7 +19,7 @@ pub(crate) fn read(field: &str, text: &str) -> Result<SecretRef, Rejection> {
     Ok(SecretRef { name: name.to_owned(), prefix: prefix.to_owned() })
 }
 
-/// Writes a reference.
+/// Formats a secret reference as `NAME` or `PREFIX{NAME}`.
 pub(crate) fn write(secret: &SecretRef) -> String {
     match secret.prefix.as_str() {
         "" => secret.name.clone(),
@@ -27,7 +27,7 @@ pub(crate) fn write(secret: &SecretRef) -> String {
     }
 }
 
-/// Returns a reference as it stands in a document.
+/// Converts a secret reference from its string form to the JSON object that documents use.
 pub(crate) fn to_value(text: &str) -> serde_json::Value {
     match read("", text) {
         Ok(SecretRef { name, prefix }) if prefix.is_empty() => serde_json::json!({ "secret": name }),
@@ -37,7 +37,7 @@ pub(crate) fn to_value(text: &str) -> serde_json::Value {
     }
 }
 
-/// A reference in a document.
+/// The object with which a document refers to a secret.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SecretObject {
@@ -50,7 +50,7 @@ struct SecretObject {
 pub(crate) enum SecretOrText {
     /// The value itself.
     Text(String),
-    /// A reference, as [`write()`] writes it.
+    /// A reference to a secret, in the string form that [`write()`] returns.
     Secret(String),
 }
 

@@ -1,7 +1,7 @@
-//! The kinds of values that actions have, and how each is read from a document and written to one.
+//! Converts between an action's struct members and the fields of a task document.
 //!
-//! A row in the table of fields points at a member of an action and names its kind. So each kind needs one parser and one writer, however
-//! many fields have it.
+//! In the table of document fields, each row refers to one struct member and says what kind of value it holds. All fields of the same kind
+//! share one parser and one writer.
 
 use crate::document::Document;
 use crate::field::{ActionFieldRef, name};
@@ -12,7 +12,7 @@ use sched_core::text::truncate_for_message;
 use sched_proto::action::{Header, PullPolicy, Volume};
 
 impl ActionFieldRef<'_> {
-    /// Sets the action's member from a field of a document.
+    /// Parses the document's field `name`, and stores the value in the action field that `self` refers to.
     pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Rejection> {
         let (text, items) = (document.text(name), document.list(name));
         let invalid = |problem| Rejection::invalid(name, problem);
@@ -54,7 +54,7 @@ impl ActionFieldRef<'_> {
         Ok(())
     }
 
-    /// Writes the action's member as a field of a document.
+    /// Writes the value of this action field into `document`, under `name`.
     pub(crate) fn write(self, document: &mut Document, name: &str) {
         match self {
             ActionFieldRef::Text(value) => document.write_field(name, [value]),
@@ -94,7 +94,7 @@ impl ActionFieldRef<'_> {
     }
 }
 
-/// The pull policies other than the default, with their words.
+/// The image pull policies other than the default, each with the keyword that documents use.
 const PULL_POLICIES: [(&str, PullPolicy); 2] = [("always", PullPolicy::Always), ("never", PullPolicy::Never)];
 
 fn parse_header(field: &str, text: &str) -> Result<Header, String> {
@@ -117,10 +117,10 @@ fn parse_whole_seconds(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Reads bytes, with K, M, G or T for powers of 1024.
+/// Parses a size in bytes. The suffixes K, M, G and T stand for powers of 1024.
 ///
 /// # Errors
-/// The text is not a size.
+/// Fails if the text is not a size.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let shift = match unit {
@@ -135,7 +135,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| format!("{text:?} is not a size; expected for example 512M or 2G"))
 }
 
-/// Reads a number of processors, to the thousandth.
+/// Parses a decimal number of processors, and returns it in thousandths.
 fn parse_millicpus(text: &str) -> Result<u32, String> {
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
@@ -162,7 +162,7 @@ fn parse_volume(text: &str) -> Result<Volume, String> {
     Ok(Volume { source: source.to_owned(), target: target.to_owned(), read_only })
 }
 
-/// Writes a number of processors: 500 thousandths are 0.5.
+/// Formats thousandths of a processor as a decimal number: 500 becomes `0.5`.
 fn format_millicpus(thousandths: u32) -> String {
     let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

@@ -20,23 +20,23 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
-/// Maximum size of a document that counts as quick to read, which means microseconds.
+/// Size limit for `is_quick_to_read`. A document of this size is parsed within microseconds.
 const QUICK_BYTES_MAX: usize = 4096;
 
 /// Context for reading documents.
 pub struct Context<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
-    /// The start of recurrence rules that have no `dtstart`.
+    /// The current time. Recurrence rules without a `dtstart` start at this time.
     pub now: Timestamp,
-    /// Namespace of tasks that name none.
+    /// Namespace for tasks that do not specify a namespace.
     pub namespace: &'a str,
-    /// Relative working folders count from here.
+    /// Base folder against which a relative `action.dir` is resolved.
     pub folder: &'a Path,
 }
 
 impl<'a> Context<'a> {
-    /// Returns the context of a document from the network, which has no folder of its own.
+    /// Returns the context for a document that arrived over the network. It has no base folder for relative paths.
     pub fn for_network_document(zones: &'a dyn Zones, now: Timestamp, namespace: &'a str) -> Self {
         let folder = Path::new("");
         Self { zones, now, namespace, folder }
@@ -52,15 +52,15 @@ pub struct Task {
     pub late_ok: bool,
     /// The caller's own request id.
     pub request_id: Option<String>,
-    /// The rules begin when the task is accepted; the beginning in `spec` is only a stand-in.
+    /// Whether the recurrence rules start at the time when the task is accepted. If so, the `dtstart` in `spec` is only a placeholder.
     pub starts_when_accepted: bool,
 }
 
 impl Task {
-    /// Reads the definition of a call. `now` stands for the beginning of rules that have none.
+    /// Converts a task definition from its protobuf message. Recurrence rules without a `dtstart` get `now` as a placeholder.
     ///
     /// # Errors
-    /// Names the invalid field.
+    /// The error names the invalid field.
     pub fn from_message(message: v1::TaskSpec, now: Timestamp) -> Result<Self, Rejection> {
         let form = message.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
         Ok(Self {
@@ -71,17 +71,17 @@ impl Task {
         })
     }
 
-    /// Returns the definition as a call takes it.
+    /// Converts the task definition to the protobuf message for submitting it.
     pub fn to_message(&self) -> v1::TaskSpec {
         to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)
     }
 }
 
 impl Document {
-    /// Reads the task, checking all of it.
+    /// Parses the document into a task, and validates all fields.
     ///
     /// # Errors
-    /// Names the field and what would be accepted.
+    /// The error names the invalid field and says what would be accepted.
     pub fn to_task(&self, context: &Context<'_>) -> Result<Task, Rejection> {
         self.check()?;
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
@@ -94,7 +94,7 @@ impl Document {
             policy: self.policy()?,
             params: crate::params::read(&self.field_bytes(name::PARAMS))?,
             bounds: self.bounds(context)?,
-            // Cron and rules have a zone of their own.
+            // Only `at` and `every` store their time zone here. Cron and rrule schedules store it in the schedule itself.
             zone: self
                 .text(name::SCHEDULE_TZ)
                 .filter(|_| self.has(name::SCHEDULE_AT) || self.has(name::SCHEDULE_EVERY))
@@ -112,7 +112,8 @@ impl Document {
         })
     }
 
-    /// Whether the document is a small job for a queue. [`to_task`](Self::to_task) then takes less time than handing it to another thread.
+    /// Whether the document is small and describes a simple job for a queue. For such a document, calling [`to_task`](Self::to_task)
+    /// directly is faster than handing the work to another thread.
     pub fn is_quick_to_read(&self) -> bool {
         let slow = [name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_TZ, name::PARAMS];
         self.has(name::ACTION_QUEUE) && !slow.iter().any(|name| self.has(name)) && self.text_bytes() <= QUICK_BYTES_MAX
@@ -126,8 +127,8 @@ impl Document {
         )
     }
 
-    /// Rejects input that would be silently ignored: unknown words, a second schedule or action, and fields that have no meaning beside the
-    /// others.
+    /// Rejects input that would otherwise be silently ignored: an unknown keyword, a second schedule or action, or a field that does not
+    /// apply to the chosen schedule or action.
     fn check(&self) -> Result<(), Rejection> {
         for field in fields() {
             let checked = self.text(&field.name).map_or(Ok(()), |text| field.form.check(text));
@@ -144,11 +145,11 @@ impl Document {
         }
         let has = |name: &&&str| match **name {
             NO_SCHEDULE => !SCHEDULE_FIELDS.iter().any(|form| self.has(form)),
-            // Together with an image, the command belongs to the container, and is not a command action.
+            // If the document also names an image, the command runs in that container, so it does not count as a separate command action.
             name::ACTION_COMMAND => self.has(name::ACTION_COMMAND) && !self.has(name::ACTION_IMAGE),
             name => self.has(name),
         };
-        // A mail without recipients still counts as a mail.
+        // Allow mail fields without `action.mail.to` if no other action is set, because the action then still counts as a mail.
         let is_mail =
             |with: &[&str]| with == [name::ACTION_MAIL_TO] && !ACTION_FIELDS.iter().any(|kind| self.has(kind));
         let stray = |field: &&Field| {
@@ -166,7 +167,7 @@ impl Document {
         }
     }
 
-    /// Reads a value of any kind.
+    /// Parses the field `name` with the function `read`. Returns `None` if the field is absent.
     pub(crate) fn read<T>(&self, name: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Rejection> {
         let read = self.text(name).map(read).transpose();
         read.map_err(|problem| Rejection::invalid(name, problem))
@@ -221,13 +222,13 @@ impl Document {
         Ok(self.instants(name, context)?.pop())
     }
 
-    /// Reads the schedule and compiles it, so that one without occurrences is found here.
+    /// Parses the schedule. It is also compiled, so that a schedule without any occurrence is rejected here.
     pub fn schedule(&self, context: &Context<'_>) -> Result<Schedule, Rejection> {
         let form = SCHEDULE_FIELDS.into_iter().find(|form| self.has(form));
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
         let zone = || self.text(name::SCHEDULE_TZ).unwrap_or("UTC").to_owned();
         let dst = self.read(name::SCHEDULE_DST, str::parse::<DstPolicy>)?.unwrap_or_default();
-        // Fields that are not there are read as their defaults.
+        // Absent fields fall back to default values.
         let at = self.instant(name::SCHEDULE_AT, context)?.unwrap_or(Timestamp::EPOCH);
         let schedule = match form {
             Some(name::SCHEDULE_AT) => match self.duration(name::SCHEDULE_BEFORE)? {
@@ -266,7 +267,7 @@ impl Document {
         Ok(schedule)
     }
 
-    /// Reads ids and names of tasks, of which one text may hold several.
+    /// Parses the ids and names of the upstream tasks. Each string may list several tasks, separated by commas.
     fn parents(&self, field: &str, context: &Context<'_>) -> Result<Vec<TaskRef>, Rejection> {
         let parent = |text: &str| match text.trim() {
             "" => {
@@ -281,7 +282,7 @@ impl Document {
     /// Reads the bounds of the schedule.
     ///
     /// # Errors
-    /// Names the field and what would be accepted.
+    /// The error names the invalid field and says what would be accepted.
     pub fn bounds(&self, context: &Context<'_>) -> Result<Bounds, Rejection> {
         Ok(Bounds {
             not_before: self.instant(name::SCHEDULE_NOT_BEFORE, context)?,
@@ -389,10 +390,10 @@ impl Document {
     }
 }
 
-/// Resolves a relative `dir` against the caller's folder. The result is useful only if the worker sees the same files, so the caller's
-/// folder is never the default.
+/// Resolves a relative `dir` against the caller's folder. A task without `dir` does not default to the caller's folder, because the worker
+/// may not see the same files.
 fn to_absolute_dir(folder: &Path, dir: &str) -> Result<String, String> {
-    // Keep `..`: after a symbolic link, only the worker can resolve it.
+    // Leave `..` in the path. It may come after a symbolic link, which only the worker can resolve.
     let parts = folder.join(dir);
     let path: PathBuf = parts.components().filter(|part| *part != Component::CurDir).collect();
     path.into_os_string().into_string().map_err(|_| "is not UTF-8".to_owned())

@@ -1,7 +1,8 @@
-//! Output that is more than one message.
+//! Output types that hold more than a single protobuf reply.
 //!
-//! A reply is its own JSON (`proto/proto/json.proto`). The types here add what a reply lacks: a task's document, what the caller asked for,
-//! or a list that is merged from several calls. JSON and YAML have the same keys, and these are part of the interface.
+//! An ordinary reply is converted directly to JSON (`proto/proto/json.proto`). The types here add what a reply lacks: a task's document,
+//! what the caller asked for, or a list that is merged from several calls. JSON and YAML have the same keys, and these are part of the
+//! interface.
 
 mod change;
 mod ledger;

@@ -1,4 +1,4 @@
-//! Writes a task as a document, which gives the same task when it is read again.
+//! Writes a task as a document. Reading that document back gives the same task.
 //!
 //! Exports and updates rely on that round trip. Most values that equal their default are left out, to keep documents short.
 
@@ -12,7 +12,7 @@ use sched_proto::action::Action;
 use std::collections::BTreeMap;
 
 impl Document {
-    /// Writes a task. An action that only a newer release knows is left out.
+    /// Converts a task to a document. The action is omitted if only a newer release can decode it.
     pub fn from_spec(task: &TaskSpec) -> Self {
         let mut document = Self::default();
         if task.namespace != "default" {
@@ -23,7 +23,8 @@ impl Document {
         document.write_field(name::OWNER, Some(&task.owner).filter(|owner| !owner.is_empty()));
         document.write_field(name::DESCRIPTION, Some(&task.description).filter(|text| !text.is_empty()));
         document.write_field(name::PARAMS, crate::params::write(&task.params));
-        // Cron and rules always have a zone. Other schedules have one only if it was stated.
+        // Omit UTC for cron and rrule schedules, because they store a zone even if the user gave none. Other schedules store a zone only if
+        // the user stated it, so their zone is always written.
         let zone = task.time_zone().filter(|zone| *zone != "UTC" || task.zone.is_some());
         document.write_field(name::SCHEDULE_TZ, zone);
         document.write_schedule(&task.schedule);
@@ -41,7 +42,7 @@ impl Document {
         document
     }
 
-    /// Writes a field; without items it is left out.
+    /// Sets a field. If `items` is empty, the field is omitted.
     pub(crate) fn write_field<T: ToString>(&mut self, name: &str, items: impl IntoIterator<Item = T>) {
         let field = field(name);
         debug_assert!(field.is_some(), "{name} is a field");
@@ -63,7 +64,8 @@ impl Document {
         if let Some(field) = field(name).filter(|_| !bytes.is_empty()) {
             let json = serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
             match json {
-                // Only normalized JSON is written as JSON, because reading it back must give the same bytes.
+                // Store the content as JSON text only if it is already normalized. Otherwise, parsing the document again would change the
+                // bytes.
                 Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => self.set(field, vec![text]),
                 _ => self.set_bytes(field, bytes.to_vec()),
             }

@@ -1,5 +1,5 @@
-//! Reads YAML 1.2, and writes YAML. The writer is our own, because it must quote every string value: a reader of YAML 1.1 would take the
-//! run `1:2` for the number 62, and `NO` for false.
+//! Reads YAML 1.2, and writes YAML. The writer is our own, because it must quote every string value: without quotes, a YAML 1.1 parser
+//! would read the run id `1:2` as the number 62, and `NO` as false.
 
 use indexmap::IndexMap;
 use sched_core::text::is_safe_to_display;
@@ -13,16 +13,16 @@ use std::fmt::Write as _;
 /// Whether YAML input may repeat parts of itself with `&NAME` and `*NAME`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AliasPolicy {
-    /// For the user's own files.
+    /// Aliases are allowed. This applies to the user's own files.
     Allowed,
-    /// For input from the network, which must not expand to a much larger size.
+    /// Aliases are rejected. This is used for input from the network, because aliases could expand it to a much larger size.
     Refused,
 }
 
-/// Reads the documents of YAML input, without empty ones. An error has the field and the line.
+/// Parses all non-empty documents in a YAML text. Each error names the field and the line.
 pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPolicy) -> Vec<Result<T, String>> {
     let mut options = Options::default();
-    // YAML 1.2: `no`, `0700` and `1_000` are strings.
+    // Follow YAML 1.2, and read `no`, `0700` and `1_000` as strings.
     options.strict_booleans = true;
     options.leading_zero_numbers_as_strings = true;
     options.underscored_numbers_as_strings = true;
@@ -31,7 +31,7 @@ pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPol
     options.duplicate_keys = DuplicateKeyPolicy::LastWins;
     options.with_snippet = false;
     if let Some(budget) = &mut options.budget {
-        // A file may have any number of tasks, each with an alias.
+        // Raise the parser's limits, because a file may contain any number of tasks, and each task may use an alias.
         budget.max_documents = usize::MAX;
         budget.max_nodes = budget.max_nodes.max(text.len());
         budget.max_events = budget.max_events.max(2 * text.len());
@@ -52,7 +52,8 @@ fn describe_error(error: Error) -> String {
         Error::Budget { breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. }, .. } => {
             return "repeats parts of itself with &NAME and *NAME; write them out".to_owned();
         }
-        // The parser ignores the visitor's `expecting` here, so repeat its advice: YAML reads `a: b` without quotes as a mapping.
+        // Suggest quotes, because YAML reads an unquoted `a: b` as a mapping. The visitor's `expecting` text has the same advice, but the
+        // parser does not use that text for this error.
         Error::Unexpected { expected: "string scalar", location } => format!(
             "found a list or a mapping at line {}, expected a text; quote one that has a colon, for example \"Name: value\"",
             location.line()
@@ -66,11 +67,12 @@ fn describe_error(error: Error) -> String {
 }
 
 thread_local! {
-    /// The field at which [`ValueWithFieldPath`] failed. The parser's error type cannot carry it.
+    /// Path of the field that [`ValueWithFieldPath`] failed to deserialize. It is a thread-local because the parser's error type cannot
+    /// carry the path.
     static FAILED_PATH: Cell<String> = const { Cell::new(String::new()) };
 }
 
-/// A value that notes the path of an invalid field.
+/// Wrapper that deserializes a `T`. On failure, it stores the path of the invalid field in `FAILED_PATH`.
 struct ValueWithFieldPath<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for ValueWithFieldPath<T> {
@@ -95,14 +97,14 @@ enum Value {
 /// Writes a value as one YAML document.
 ///
 /// # Errors
-/// The value has keys that are not strings.
+/// Fails if the value has keys that are not strings.
 pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_json::Error> {
     let mut text = String::new();
     write_block(&mut text, &serde_json::from_str(&serde_json::to_string(value)?)?, 0);
     Ok(text)
 }
 
-/// Length from which YAML needs a `?` before a key.
+/// YAML requires a `?` before a key of this length or longer.
 const IMPLICIT_KEY_CHARS_MAX: usize = 1024;
 
 /// Writes a value that begins on a line of its own.
@@ -137,7 +139,7 @@ fn write_block(text: &mut String, value: &Value, depth: usize) {
     }
 }
 
-/// Writes a value behind a key or a dash: scalars on the same line, the rest below.
+/// Writes the value that follows a key or a dash. A non-empty mapping or list starts on a new line. Any other value stays on the same line.
 fn write_nested_value(text: &mut String, value: &Value, depth: usize) {
     text.push(match value {
         Value::Mapping(map) if !map.is_empty() => '\n',

@@ -1,7 +1,8 @@
-//! The search of APScheduler's `CronTrigger`, which loses runs after the clock is set forward.
+//! Reproduces how APScheduler's `CronTrigger` finds its next run time, including a flaw that loses runs after the clock is set forward.
 //!
-//! It looks for a matching time part by part, from the year to the second. To begin the next day, for example, it adds the difference of
-//! two local times to an instant. Across a gap that leads too far by the length of the gap, and the times between are never looked at.
+//! The search matches the time part by part, from the year to the second. To advance to the next day, for example, it computes the
+//! difference between two local times and adds it to an instant. If the clock is set forward in between, the search overshoots by the same
+//! amount, and never checks the times that it jumped over.
 
 use crate::clock::{is_repeated_local_time, to_jiff_timestamp};
 use crate::fields::Fields;
@@ -13,12 +14,12 @@ use sched_core::schedule::{from_unix_seconds, to_unix_seconds};
 /// Step limit of one search. Without it, a trigger that never matches would search to the end of the calendar.
 const SEARCH_STEPS_MAX: usize = 20_000;
 
-/// Position of the weekday in the order of checks: between the day and the hour.
+/// Index of the weekday among the fields that the search checks. The weekday is checked after the day and before the hour.
 const WEEKDAY_POSITION: usize = 3;
 /// Number of fields that the search checks: the six parts of a time, and the weekday.
 const FIELD_COUNT: usize = 7;
 
-/// What a trigger matches.
+/// The times that an APScheduler `CronTrigger` matches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Trigger {
     pub(crate) fields: Fields,
@@ -26,12 +27,12 @@ pub(crate) struct Trigger {
     pub(crate) last_day: bool,
 }
 
-/// A local time, which may not exist.
+/// A local time. It may not exist in its time zone, because a clock change can skip it.
 #[derive(Clone, Copy)]
 struct LocalTime {
     /// Year, month, day, hour, minute and second.
     parts: [i64; 6],
-    /// Whether this is the second pass of a time that the clock repeats.
+    /// Whether this is the second occurrence of a local time that repeats when the clock is set back.
     again: bool,
 }
 
@@ -53,12 +54,12 @@ impl LocalTime {
 
     fn to_datetime(self) -> Option<DateTime> {
         let [year, month, day, hour, minute, second] = self.parts;
-        // Every part but the year is below 60.
+        // The casts to `i8` cannot overflow, because every part except the year is below 60.
         let date = jiff::civil::Date::new(i16::try_from(year).ok()?, month as i8, day as i8).ok()?;
         Some(date.at(hour as i8, minute as i8, second as i8, 0))
     }
 
-    /// Returns the instant. A time that does not exist counts with the offset before the gap.
+    /// Converts the local time to Unix seconds. A time that a clock change skips uses the UTC offset from before the change.
     fn to_instant(self, zone: &TimeZone) -> Option<i64> {
         let local = self.to_datetime()?;
         let offset = match zone.to_ambiguous_timestamp(local).offset() {
@@ -80,14 +81,16 @@ impl LocalTime {
         self
     }
 
-    /// Increments a part, with carry. Also returns which part grew: the year, for example, after December.
+    /// Increments one part of the time, with carry. Also returns the index of the part that increased. For example, incrementing the month
+    /// December increases the year.
     fn increment_part(self, part: usize) -> (Self, usize) {
         let most = [i64::MAX, 12, self.days_in_month(), 23, 59, 59];
         let part = (0..=part).rev().find(|part| self.parts[*part] < most[*part]).unwrap_or(0);
         (self.with_part(part, self.parts[part] + 1), part)
     }
 
-    /// Adds the difference between this local time and another one.
+    /// Moves towards `to` as APScheduler does: it adds the wall-clock difference between `self` and `to` as elapsed time. Across a clock
+    /// change, the result differs from `to`.
     fn advance_to(&self, zone: &TimeZone, to: &LocalTime) -> Option<LocalTime> {
         let utc = |reading: &LocalTime| Some(Offset::UTC.to_timestamp(reading.to_datetime()?).ok()?.as_second());
         Some(LocalTime::from_instant(zone, self.to_instant(zone)? + utc(to)? - utc(self)?))
@@ -125,7 +128,8 @@ impl Trigger {
         None
     }
 
-    /// Returns the smallest matching value of a part from the present one on.
+    /// Returns the next value of one date or time component that matches the trigger. `part` selects the component, such as the month or
+    /// the hour. The search starts at the component's value in `at`, inclusive.
     fn next_matching_value(&self, part: usize, at: &LocalTime) -> Option<i64> {
         let last = at.days_in_month();
         let numbers = match part {

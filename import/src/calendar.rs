@@ -1,14 +1,14 @@
-//! Reads iCalendar files (RFC 5545): the times that their events take, for calendars that are closed then, or open only then.
+//! Reads the event times from iCalendar files (RFC 5545). A calendar can then be closed during these times, or open only during them.
 //!
-//! Real files contain much that the standard does not: Windows zones, dates without a type, events without an end. Whatever can be
-//! understood is read as libical, ical.js and recurring-ical-events read it. An event that cannot be read is left out and named
-//! ([`Events::left_out`]); only a file that is incomplete, not a calendar or too large is rejected.
+//! Real files often break the standard, with Windows zone names, dates without a type, or events without an end. Where possible, such input
+//! is interpreted as libical, ical.js and recurring-ical-events interpret it. An unreadable event is skipped and reported in
+//! [`Events::left_out`]. A whole file is rejected only if it is incomplete, not a calendar, or too large.
 //!
-//! The cluster stores closed times, not rules, so recurring events are expanded, up to [`Options::until`]. `schedcli check` warns before
-//! they run out.
+//! The cluster stores closed times, not rules, so recurring events are expanded up to [`Options::until`]. `schedcli check` warns before the
+//! expanded times run out.
 //!
-//! The crate `calcard` also reads such files, but it reports no line numbers, and expands rules without a limit. Recurrence rules are those
-//! of `core`.
+//! The crate `calcard` also reads such files, but it reports no line numbers, and expands rules without a limit. Recurrence rules are
+//! evaluated by `core`.
 
 mod closed;
 mod event;
@@ -36,25 +36,25 @@ use zone::ZoneResolver;
 pub use closed::{EventEffect, Events};
 pub use event::{Options, SkippedEntry};
 
-/// Largest file, in bytes: some ten thousand events, some of them with pictures.
+/// Maximum file size in bytes. It is enough for about ten thousand events, including some with embedded pictures.
 pub const FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Step limit for all recurrence rules of a file: a few seconds of work. An ordinary rule takes a few thousand steps.
 pub const RECURRENCE_STEPS_MAX: u64 = 50_000_000;
 /// How far ahead recurring events are expanded by default: two years. Files rarely list movable holidays beyond that.
 pub const HORIZON_MS: i64 = 2 * 366 * DAY_MS;
-/// How long closed times are usually kept after they are over: a year, for backfills.
+/// How long a calendar keeps past closed times by default. It is a year, because backfills need these times.
 pub const RETENTION_MS: i64 = 366 * DAY_MS;
-/// Steps charged for comparing a series with an event that overrides one of its occurrences.
+/// Cost of comparing a recurring event with an event that overrides one of its occurrences. Each comparison takes this many steps from the
+/// file's step budget.
 const STEPS_PER_OVERRIDE_COMPARISON: u64 = 20;
-/// Assumed maximum length of an event that cannot be read: a year.
+/// To decide whether an unreadable event is already over, the importer assumes that the event lasts at most a year.
 const ASSUMED_EVENT_LENGTH_MAX_MS: i64 = 366 * DAY_MS;
 
 /// Reads the events of a file.
 ///
 /// # Errors
-///
-/// When the file is not a calendar, incomplete or too large, when none of its events can be read, and when none has the wanted strings. The
-/// message begins with the line.
+/// Fails if the file is not a calendar, is incomplete, or is too large. Also fails if no event can be read, or if no event matches the
+/// filter `options.only`. The message begins with the line number.
 pub fn read(bytes: &[u8], options: &Options<'_>) -> Result<Events, String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("line 1: the file is larger than {FILE_BYTES_MAX} bytes; split it into several calendars"));
@@ -98,7 +98,8 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     let mut events = reader.events;
     events.assumes_utc = is_unknown && reader.uses_clock;
     events.left_out.sort_by_key(|left_out| left_out.line);
-    // A file without events is valid. A file with only unreadable events is rejected, because it would reopen all closed times.
+    // A file without events is valid. A file with only unreadable events is rejected, because importing it would remove all of the
+    // calendar's closed times.
     match events.left_out.first() {
         Some(first) if unread > 0 && unread == events.count => {
             let what = format!("{}; the file has no event that can be read", first.reason);
@@ -108,8 +109,8 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     }
 }
 
-/// Returns the calendar's zone. In order of preference: the caller's zone, X-WR-TIMEZONE, the file's only VTIMEZONE, or UTC. The flag is
-/// true if UTC is only the fallback.
+/// Returns the calendar's zone. In order of preference: the caller's zone, X-WR-TIMEZONE, the file's only VTIMEZONE, or UTC. The returned
+/// flag is true if no zone was found and UTC was assumed.
 fn resolve_calendar_zone(
     names: &ZoneResolver<'_>,
     given: Option<&str>,
@@ -133,10 +134,10 @@ fn resolve_calendar_zone(
 enum EventLength {
     /// Whole days.
     Days(i32),
-    /// DTEND: the end of the first occurrence, and the length of later ones in local time. So a night from 22:00 to 06:00 always ends at
-    /// 06:00.
+    /// Length given by DTEND. The first value is the end of the first occurrence. The second is the length of later occurrences in
+    /// wall-clock time, so an event from 22:00 to 06:00 ends at 06:00 even across a clock change.
     To(Timestamp, SignedDuration),
-    /// DURATION.
+    /// Length given by the DURATION property.
     For(Span),
 }
 
@@ -167,7 +168,7 @@ enum ExcludedOccurrence {
     At(Timestamp),
 }
 
-/// Where an event with `RANGE=THISANDFUTURE` moves the later times of its series.
+/// Describes how an event with `RANGE=THISANDFUTURE` reschedules the later occurrences of its series.
 struct SeriesMove {
     /// How far the occurrences move, in local time.
     shift: SignedDuration,
@@ -175,14 +176,15 @@ struct SeriesMove {
     length: EventLength,
 }
 
-/// The moves of a series, keyed by the first occurrence that each affects. `None` drops the occurrences, as for a cancellation.
+/// All `THISANDFUTURE` changes to a series, keyed by the first occurrence that each change affects. A value of `None` drops the affected
+/// occurrences, for example because they were cancelled.
 type SeriesMoves = BTreeMap<Timestamp, Option<SeriesMove>>;
 
 struct Reader<'a> {
     names: ZoneResolver<'a>,
-    /// Zone of all-day events, and of times without a zone.
+    /// Time zone for all-day events, and for times that specify no zone.
     clock: TimeZone,
-    /// Whether an event depends on that zone.
+    /// Whether any event depends on the zone in `clock`.
     uses_clock: bool,
     /// Line numbers of overriding events that are ignored, because EXDATE removes the occurrence they override.
     replaced: BTreeSet<usize>,
@@ -197,7 +199,8 @@ impl Reader<'_> {
         for event in events.iter().filter(|event| !event.uid.is_empty() && event.instance.is_some()) {
             instances.entry(&event.uid).or_default().push(event);
         }
-        // Even if a series is filtered out, an event that moves its later occurrences may pass the filter.
+        // Collect the series that an overriding event reschedules. Such a series must be read even if the filters exclude it, because the
+        // overriding event passed the filters.
         let moving = events.iter().filter(|event| event.counts && event.future_range().is_some());
         let moved: BTreeSet<&str> = moving.map(|event| event.uid.as_str()).collect();
         // Read series before their overrides: the EXDATEs of a series make some overrides obsolete.
@@ -212,7 +215,8 @@ impl Reader<'_> {
             };
             match self.add(event, instances) {
                 Ok(()) => {}
-                // Unreadable events in the past are not reported: old calendars have many, and they close no future time.
+                // Do not report unreadable events that are already over. Old calendars have many of them, and they do not affect future
+                // runs.
                 Err(Failure::Event(_)) if self.is_over(event) => {}
                 Err(Failure::Event(problem)) => {
                     unread += usize::from(event.counts);
@@ -238,7 +242,8 @@ impl Reader<'_> {
         let moves = self.collect_moves(instances, &series)?;
         let repeats = event.instance.is_none() && !(event.rules.is_empty() && event.dates.is_empty());
         let (times, periods) = if repeats {
-            // A time that begins before `from` can end after it, and a move can bring times into the range from both sides.
+            // Expand the series over a wider range than requested. An occurrence that begins before `from` can end after `from`, and a
+            // rescheduled occurrence can enter the range from either side.
             let (mut reach, mut ahead) = (length.end_time(series.first, &series).millis_since(series.first), 0);
             for (at, moved) in moves.iter().filter_map(|(at, moved)| Some((*at, moved.as_ref()?))) {
                 reach = reach.max(moved.length.end_time(moved.series.first, &moved.series).millis_since(at));
@@ -282,7 +287,7 @@ impl Reader<'_> {
 
     /// Reads the RDATEs that have an end or a duration of their own.
     fn parse_periods(&self, event: &Event, series: &Series) -> Result<Vec<Interval>, Failure> {
-        // A period has a time of day, even in an all-day series.
+        // An RDATE period always has a time of day, even if it belongs to a series of all-day events.
         let timed = Series {
             first: series.first,
             clock: if series.is_day { &self.clock } else { &series.clock }.clone(),
@@ -306,14 +311,14 @@ impl Reader<'_> {
         Ok(periods)
     }
 
-    /// Reads the events that replace the rest of a series.
+    /// Parses the events with `RANGE=THISANDFUTURE`, each of which overrides all later occurrences of `series`.
     fn collect_moves(&mut self, instances: &[&Event], series: &Series) -> Result<SeriesMoves, Failure> {
         let mut moves = SeriesMoves::new();
         for event in instances.iter().filter(|event| event.problem.is_none()) {
             let Some(line) = event.future_range() else { continue };
             match self.parse_move(event, line, series) {
                 Ok((at, moved)) => drop(moves.insert(at, moved)),
-                // Ignore the move. The unreadable event is reported later, when it is read on its own.
+                // Ignore this unreadable override here. It is reported later, when it is read as an event of its own.
                 Err(Failure::Event(_)) => {}
                 Err(rejected) => return Err(rejected),
             }
@@ -340,7 +345,8 @@ impl Reader<'_> {
         let start = event.start.as_ref().ok_or_else(|| line.problem_at_line("has no DTSTART beside it"))?;
         let mut series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
-        // Programs write the new start in UTC, although the series follows its zone.
+        // Keep the time zone of the original series. Calendar programs write the new start in UTC, although the series still follows its
+        // original zone.
         if !series.is_day && !old.is_day {
             series.clock = old.clock.clone();
         }
@@ -348,7 +354,7 @@ impl Reader<'_> {
         Ok((at, Some(SeriesMove { shift, series, length })))
     }
 
-    /// Whether an event is over, even if it cannot be read completely.
+    /// Whether an event is over. This works even for an event that cannot be read completely.
     fn is_over(&self, event: &Event) -> bool {
         let start = event.start.as_ref().and_then(|line| line.parse_date_or_time(&line.value).ok());
         let first = start.and_then(|moment| local_to_instant(moment.local, &TimeZone::UTC));
@@ -366,7 +372,8 @@ impl Reader<'_> {
 
     /// Adds an occurrence, unless it is already over.
     fn add_event_time(&mut self, from: Timestamp, to: Timestamp, is_day: bool) {
-        // Days are held as UTC midnights. In the calendar's zone, a day can end up to a day later.
+        // Keep all-day events one day longer. Their bounds are stored as UTC midnights, but in the calendar's zone the day can end up to a
+        // day later.
         let over = to.plus_millis(if is_day { DAY_MS } else { 0 });
         if over <= self.events.from || to <= from {
             return;
@@ -391,7 +398,7 @@ impl Reader<'_> {
         Ok(series)
     }
 
-    /// Returns the zone that a line names.
+    /// Returns the time zone in the line's TZID parameter, or `None` if the line has no TZID.
     fn resolve_line_zone(&self, line: &Line) -> Result<Option<TimeZone>, Failure> {
         let Some(name) = line.parameter("TZID") else {
             return Ok(None);
@@ -446,7 +453,7 @@ impl Reader<'_> {
         Ok(length)
     }
 
-    /// Returns the times of a series that EXDATE removes, or that other events replace.
+    /// Returns the occurrences of a series that EXDATE removes, or that other events replace.
     fn collect_exceptions(
         &mut self,
         event: &Event,
@@ -470,7 +477,8 @@ impl Reader<'_> {
                     }
                     moved.push(exception);
                 }
-                // The instance is added to the calendar, and the series keeps its time.
+                // The RECURRENCE-ID is unreadable, so report it. Both the overriding event and the original occurrence stay in the
+                // calendar.
                 Err(Failure::Event(problem)) => self.skip_event(instance, problem),
                 Err(rejected) => return Err(rejected),
             }
@@ -500,12 +508,12 @@ fn out_of_range_error(line: &Line) -> Problem {
     line.problem_at_line("is outside the years 1 to 9999")
 }
 
-/// Returns the number of days that an event of whole days takes.
+/// Returns the length of an all-day event, in days.
 fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventLength, Problem> {
     let (line, days) = match (&event.end, &event.duration) {
         (Some(line), _) => {
             let end = line.parse_date_or_time(&line.value)?.local;
-            // An end within a day takes all of it.
+            // If the event ends partway through a day, count that whole day.
             let rest = i32::from(end.time() != Time::midnight());
             (line, days_since_epoch(end.date()) + rest - epoch_day(series.first))
         }
@@ -545,6 +553,6 @@ fn parse_duration(line: &Line, text: &str) -> Result<Span, Problem> {
 /// Returns the number of a day, counted from 1970-01-01.
 fn days_since_epoch(date: Date) -> i32 {
     let epoch = jiff::civil::date(1970, 1, 1);
-    // Both dates are within jiff's calendar, so the difference is too.
+    // The subtraction cannot fail, because both dates are in the range that jiff supports.
     date.since((Unit::Day, epoch)).map_or(0, |span| span.get_days())
 }

@@ -1,14 +1,14 @@
 //! Local time and clock changes of a zone.
 //!
-//! Schedulers disagree about times that the clock skips (a gap) or repeats (a fold), so dialects inspect the next changes to choose a
-//! policy.
+//! Schedulers disagree about times that the clock skips (a gap) or repeats (a fold), so the importer for each cron dialect inspects the
+//! upcoming clock changes to choose a matching DST policy.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::schedule::to_unix_seconds;
 
-/// A clock change, as instants and offsets in seconds.
+/// A clock change: its Unix time, and the UTC offsets before and after it, all in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct OffsetChange {
     pub(crate) at: i64,
@@ -17,7 +17,7 @@ pub(crate) struct OffsetChange {
 }
 
 impl OffsetChange {
-    /// Returns the local seconds of the day that are skipped or repeated: the first one, and how many.
+    /// Returns the range of local time that this change skips or repeats: its start in seconds after midnight, and its length in seconds.
     pub(crate) fn affected_local_seconds(self) -> (i64, i64) {
         let first = self.at + self.before.min(self.after);
         (first.rem_euclid(86_400), (self.after - self.before).abs())
@@ -27,7 +27,7 @@ impl OffsetChange {
 /// Number of clock changes to examine: enough for the next few years.
 const CHANGES_MAX: usize = 12;
 
-/// Converts an instant; those outside of jiff's range become the epoch.
+/// Converts Unix seconds to a jiff timestamp. A value outside jiff's range becomes the Unix epoch.
 pub(crate) fn to_jiff_timestamp(second: i64) -> jiff::Timestamp {
     jiff::Timestamp::from_second(second).unwrap_or(jiff::Timestamp::UNIX_EPOCH)
 }
@@ -37,7 +37,7 @@ pub(crate) fn to_local_time(zone: &TimeZone, at: Timestamp) -> DateTime {
     zone.to_datetime(to_jiff_timestamp(to_unix_seconds(at)))
 }
 
-/// Returns the next changes of the offset after an instant.
+/// Returns the next changes of the zone's UTC offset after the given instant.
 pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<OffsetChange> {
     let after = to_jiff_timestamp(to_unix_seconds(after));
     let mut before = i64::from(zone.to_offset(after).seconds());
@@ -54,7 +54,7 @@ pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<Offs
 
 /// Returns the next time that the clock is set back, if it ever is.
 pub(crate) fn next_backward_clock_change(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
-    // Start a day earlier, to find a change whose repeated hour is still in progress.
+    // Start the search a day earlier, because `after` may lie in the repeated hour of a clock change that has just happened.
     let from = after.plus_millis(-86_400_000);
     next_offset_changes(zone, from).into_iter().find(|change| change.after < change.before)
 }
@@ -65,7 +65,7 @@ pub(crate) fn next_forward_clock_change(zone: &TimeZone, after: Timestamp) -> Op
     next_offset_changes(zone, from).into_iter().find(|change| change.after > change.before)
 }
 
-/// Whether the clock has shown this time before.
+/// Whether the local time at `at` occurs for the second time, because the clock was set back.
 pub(crate) fn is_repeated_local_time(zone: &TimeZone, at: Timestamp) -> bool {
     next_backward_clock_change(zone, at)
         .is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_seconds(at)))

@@ -1,7 +1,8 @@
-//! Pairs the occurrences of imported jobs with the starts that cron or systemd has logged.
+//! Matches the scheduled occurrences of imported jobs with the job starts that cron or systemd has logged.
 //!
-//! The log is read line by line, and only the times of starts are kept. So rotated files may come in any order. A start belongs to the
-//! latest occurrence before it, if it is no later than the job's delays allow. One host and month are compared; other lines are counted.
+//! The log is read line by line, and only the start times are kept. They are sorted afterwards, so rotated log files may come in any order.
+//! A logged start matches the latest occurrence before it, if the delay is within what the job allows. The comparison covers one host and
+//! one month. All other lines are only counted.
 
 use crate::expression::Context;
 use crate::log::{Event, LineParser, logged_command};
@@ -14,26 +15,28 @@ use sched_core::text::shortened_to;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Limit for stored starts and boots, and for examined occurrences: a month of a hundred jobs that run every minute.
+/// Maximum number of job starts and boots to store, and also of occurrences to examine. It is enough for a hundred jobs that run every
+/// minute for a month.
 const EVENTS_MAX: usize = 5_000_000;
-/// Maximum number of logged commands or units without an imported job that are tracked.
+/// The log can name commands or units that match no imported job. At most this many such names are tracked.
 const OTHER_JOBS_MAX: usize = 1000;
-/// Length to which the name of such a command or unit is shortened.
+/// Maximum length of the name of a logged command or unit that matches no imported job. Longer names are truncated.
 const OTHER_JOB_CHARS_MAX: usize = 200;
 /// Time that a busy machine may take to start a job.
 const START_DELAY_MS_MAX: i64 = 60_000;
-/// Time that a machine may log without starting jobs, while it shuts down or boots.
+/// Margin before and after a reboot. During this time a machine may write log lines, but start no jobs.
 const BOOT_MS_MAX: i64 = 120_000;
-/// How far before the log to search for an occurrence, whose delayed start may be in the log.
+/// How far before the beginning of the log to search for a job's previous occurrence. That occurrence may have started late, and so may
+/// appear in the log.
 const LOOK_BACK_MS_MAX: i64 = 366 * 86_400_000;
 const DAY_MS: i64 = 86_400_000;
-/// Length of the compared period, in days before its last day.
+/// Number of days from the first to the last day of the month of log lines that is compared with the schedules.
 const MONTH_DAYS: i64 = 31;
 
 /// The result of a comparison. Instants are RFC 3339.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Comparison {
-    /// The host whose lines are compared.
+    /// The host whose log lines are compared with the imported schedules.
     pub host: String,
     /// Time of the oldest compared line.
     pub from: String,
@@ -43,44 +46,44 @@ pub struct Comparison {
     pub reboots: usize,
     /// The imported jobs.
     pub jobs: Vec<JobComparison>,
-    /// The number of starts of each logged job that has no task.
+    /// For each logged job that was not imported as a task, how often it started.
     pub not_imported: BTreeMap<String, usize>,
     /// Lines in no known format.
     pub lines_not_understood: usize,
-    /// Lines that are left out because of their host.
+    /// Number of lines that were ignored because they come from another host.
     pub lines_of_other_hosts: usize,
-    /// Lines that are left out because of their time.
+    /// Number of lines that were ignored because they are outside the compared month.
     pub lines_outside_month: usize,
 }
 
 /// The result for one job.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct JobComparison {
-    /// The name of its task.
+    /// Name of the task that the job is imported as.
     pub name: String,
-    /// Occurrences with a logged start.
+    /// Number of scheduled occurrences for which the log shows a job start.
     pub same: usize,
     /// Occurrences without a logged start.
     pub missed: usize,
-    /// Missed occurrences at which the machine was down.
+    /// Number of missed occurrences that were due while the machine was down.
     pub missed_during_reboots: usize,
     /// The first missed occurrence.
     pub first_missed_at: Option<String>,
-    /// Logged starts without an occurrence.
+    /// Number of logged job starts that match no scheduled occurrence.
     pub extra: usize,
-    /// The first logged start without an occurrence.
+    /// Time of the first logged start that matches no occurrence of the schedule.
     pub first_extra_at: Option<String>,
 }
 
-/// The logged starts of one command or service. Several jobs may share them.
+/// The logged start times of one command or service. Several jobs may run the same command or service.
 #[derive(Default)]
 struct Starts {
     times: Vec<Timestamp>,
-    /// Times of `Started`. They count for a service that never logs `Starting`.
+    /// Times of systemd's `Started` lines. They are used instead of `times` if the service has no `Starting` line.
     completed: Vec<Timestamp>,
 }
 
-/// The lines of one day.
+/// Number and time range of the log lines of one day.
 #[derive(Clone, Copy)]
 struct Day {
     oldest: Timestamp,
@@ -88,23 +91,24 @@ struct Day {
     lines: usize,
 }
 
-/// A comparison while its log is read.
+/// Reads a log line by line, and then compares the logged job starts with the imported schedules.
 pub struct LogComparer<'a> {
     jobs: &'a [Job],
-    /// The host to compare if the log has several. Until it appears, the first one is read.
+    /// The host to compare if the log has lines from several hosts. Until a line from this host appears, the first host in the log is used.
     wanted_host: &'a str,
     context: &'a Context<'a>,
     parser: LineParser,
     /// Logged starts of the imported jobs, keyed by [`log_key`].
     starts: BTreeMap<String, Starts>,
-    /// Keys of services by their descriptions; empty for the jobs of cron.
+    /// Maps the description of each systemd service to the service's key in `starts`. It is empty when cron jobs are compared.
     aliases: BTreeMap<String, String>,
-    /// Commands and units that belong to no job, with their starts.
+    /// Start times of the logged commands and units that match no imported job.
     others: BTreeMap<String, Vec<Timestamp>>,
     /// Days that have log lines, keyed by days since 1970.
     days: BTreeMap<i64, Day>,
     previous: Option<Timestamp>,
-    /// The longest recent gap between lines. The line that shows a boot is not always the first one after it.
+    /// The longest recent gap between two log lines. When a boot is detected, this gap counts as the downtime. It must be remembered,
+    /// because the line that reveals a boot is not always the first line after the gap.
     silence: (Timestamp, Timestamp),
     is_booting: bool,
     downtimes: Vec<(Timestamp, Timestamp)>,
@@ -115,7 +119,7 @@ pub struct LogComparer<'a> {
     other_host: String,
 }
 
-/// Returns the text by which the log names a job.
+/// Returns the string that identifies a job in the cron or systemd log.
 fn log_key(job: &Job) -> Option<String> {
     Some(match job.origin.as_ref()? {
         Origin::CronLine { user, command, .. } => format!("({user}) {}", logged_command(command)),
@@ -123,8 +127,8 @@ fn log_key(job: &Job) -> Option<String> {
     })
 }
 
-/// Returns the latest month of a log. Months with at most half the lines of the fullest month are skipped, because their dates may be
-/// wrong.
+/// Selects the month-long period of the log to compare. This is the latest period that has more than half as many lines as the busiest
+/// period. The lines in a sparser period may have wrong dates.
 fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
     let months = days.keys().filter_map(|last| {
         let month = days.range(last - MONTH_DAYS..=*last).map(|(_, day)| *day);
@@ -139,7 +143,8 @@ fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
 }
 
 impl<'a> LogComparer<'a> {
-    /// Begins a comparison. Times without an offset are in the zone of the context. Of several hosts, only `wanted_host` counts.
+    /// Begins a comparison. Times without an offset are in the zone of the context. If the log has lines from several hosts, only the lines
+    /// from `wanted_host` are compared.
     pub fn new(jobs: &'a [Job], wanted_host: &'a str, context: &'a Context<'a>) -> Self {
         let zone = context.zones.zone(context.zone).unwrap_or(jiff::tz::TimeZone::UTC);
         let alias = |job: &Job| match &job.origin {
@@ -171,7 +176,7 @@ impl<'a> LogComparer<'a> {
 
     /// Reads the next line of the log.
     pub fn read_line(&mut self, line: &str) {
-        // A line of another host must not change the parser.
+        // Parse with a copy of the parser, because a line from another host must not change the parser's state.
         let mut parser = self.parser.clone();
         let Some((at, event)) = parser.parse(line.trim_end()) else {
             self.lines_not_understood += 1;
@@ -214,7 +219,7 @@ impl<'a> LogComparer<'a> {
         self.days.values().map(|day| day.lines).sum()
     }
 
-    /// Counts a line for its day, and records the downtime before a boot.
+    /// Adds a line with the time `at` to the statistics of its day. If the line reveals a boot, also records the downtime before the boot.
     fn advance_to(&mut self, at: Timestamp) {
         let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day { oldest: at, newest: at, lines: 0 });
         day.oldest = day.oldest.min(at);
@@ -230,7 +235,7 @@ impl<'a> LogComparer<'a> {
             self.events += 1;
             let downtime = (self.silence.0.plus_millis(-BOOT_MS_MAX), at.plus_millis(BOOT_MS_MAX));
             match self.downtimes.last_mut() {
-                // Several lines show the same boot.
+                // Extend the last downtime, because this line belongs to the same boot.
                 Some(last) if last.0 == downtime.0 => last.1 = downtime.1,
                 _ => self.downtimes.push(downtime),
             }
@@ -251,11 +256,11 @@ impl<'a> LogComparer<'a> {
         }
     }
 
-    /// Pairs the starts with the occurrences of the latest month of the log.
+    /// Matches the logged job starts with the scheduled occurrences, for the latest month in the log.
     ///
     /// # Errors
-    ///
-    /// No line has a time, the log has several hosts but not the wanted one, or it has too many starts or occurrences.
+    /// Fails if no line has a timestamp, if the log has several hosts but not `wanted_host`, or if there are too many starts or
+    /// occurrences.
     pub fn finish(mut self) -> Result<Comparison, String> {
         let expected = "has no line of syslog, or of journalctl with --output short, short-iso or json";
         let month = select_month(&self.days).ok_or(expected)?;
@@ -285,7 +290,7 @@ impl<'a> LogComparer<'a> {
             occurrences: 0,
         };
         let mut results = Vec::new();
-        // Lines that share a task count once.
+        // Compare each task only once, even if several crontab lines were merged into it.
         let mut names = BTreeSet::new();
         for job in self.jobs.iter().filter(|job| job.task.is_some() && names.insert(&job.name)) {
             let (Some(task), Some(key)) = (&job.task, log_key(job)) else {
@@ -328,11 +333,11 @@ impl<'a> LogComparer<'a> {
     }
 }
 
-/// The period of a log, while the jobs are paired.
+/// State for matching occurrences with logged starts in the period from `from` to `until`.
 struct Pairing {
     from: Timestamp,
     until: Timestamp,
-    /// In ascending order.
+    /// Start and end of each period in which the machine was down, in ascending order.
     downtimes: Vec<(Timestamp, Timestamp)>,
     /// For each downtime, whether an occurrence was missed in it.
     has_missed: Vec<bool>,
@@ -340,7 +345,7 @@ struct Pairing {
 }
 
 impl Pairing {
-    /// Counts the occurrences of a job, and removes their starts from `starts`.
+    /// Matches each occurrence of a job with a logged start, and counts matches and misses. Matched times are removed from `starts`.
     fn pair_job(
         &mut self,
         job: &Job,
@@ -350,7 +355,7 @@ impl Pairing {
     ) -> JobComparison {
         let mut result = JobComparison { name: job.name.clone(), ..JobComparison::default() };
         let delay_ms = delay_ms_max(job, task);
-        // A persistent timer makes up for an occurrence at the next boot.
+        // A persistent systemd timer runs a missed occurrence at the next boot, so accept any start before the next occurrence.
         let is_persistent = task.policy.get("missed") == Some("latest");
         let mut logged = std::mem::take(starts).into_iter().peekable();
         let before = recurrence.latest_in(self.from.plus_millis(-LOOK_BACK_MS_MAX), self.from);
@@ -379,10 +384,11 @@ impl Pairing {
     }
 }
 
-/// Returns how long after an occurrence the original may start.
+/// Returns the longest delay with which cron or systemd may start the job after an occurrence, in milliseconds.
 fn delay_ms_max(job: &Job, task: &TaskSpec) -> i64 {
     let accuracy_ms = match (&job.origin, &task.schedule) {
-        // The original counts from its last run, so any time of the interval will do.
+        // Allow a delay of up to one whole interval (`every_ms`), because the original scheduler counts the interval from the job's last
+        // run.
         (_, Schedule::Every { every_ms, .. }) => *every_ms,
         (Some(Origin::Timer { accuracy_ms, .. }), _) => *accuracy_ms,
         _ => 0,

@@ -1,7 +1,7 @@
 //! Imports system crontabs, which name a user in each line, and the crontabs of single users.
 //!
-//! The path of a file, or the operator, decides which kind it is. The content never does, because a user could then write a crontab that
-//! runs as root.
+//! The kind of a crontab follows from its path or from the operator's flags. It is never guessed from the content, because a user could
+//! then write a crontab that runs as root.
 
 mod anacron;
 mod command;
@@ -18,20 +18,21 @@ use std::rc::Rc;
 
 /// The longest command that Debian's cron accepts, in bytes.
 const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
-/// Maximum number of lines that share a task. The work grows with the square of this number.
+/// Maximum number of crontab lines that are merged into one task. The work grows with the square of this number.
 const SHARED_LINES_MAX: usize = 32;
-/// Limits of a user's crontab: the number of jobs, and the total size of their variables. Each job copies all variables above it.
+/// Limits of a user's crontab: the number of jobs, and the total size of their variables. Each job gets its own copy of all variables that
+/// are set above its line, and every copy counts towards the size.
 const USER_JOBS_MAX: usize = 1000;
 const USER_VARIABLES_BYTES_MAX: usize = 512 * 1024;
-/// Folders whose files are programs, which a line of `/etc/crontab` runs.
+/// Folders that contain scripts instead of crontabs. For each folder, a line in `/etc/crontab` runs the scripts.
 const SCRIPT_FOLDERS: [&str; 4] = ["cron.hourly", "cron.daily", "cron.weekly", "cron.monthly"];
 
-/// What the path of a crontab says about its users.
+/// The kind of a crontab, as derived from its path. The kind decides which user the jobs run as.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CrontabPlace<'a> {
     /// `etc/crontab` or a file in `cron.d`. Each line names a user.
     System,
-    /// A file in a spool folder. It belongs to the user whose name it has.
+    /// A user's crontab in cron's spool folder. The file name is the user's name.
     Spool(&'a str),
     /// Any other path.
     Unknown,
@@ -49,10 +50,10 @@ impl<'a> CrontabPlace<'a> {
     }
 }
 
-/// Reads crontabs as the cron of `dialect` reads them, and files named `anacrontab` as anacron does.
+/// Imports crontabs, parsing them as the cron implementation `dialect` does. A file named `anacrontab` is parsed by anacron's rules.
 ///
 /// # Errors
-/// Neither the path of a file nor the operator says whose it is.
+/// Fails if neither a file's path nor the operator's flags say which user the crontab belongs to.
 pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
@@ -89,7 +90,7 @@ pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) 
     Ok(check_names(jobs, context))
 }
 
-/// Whether the crontab of one user would cost so much that it delays the import for all.
+/// Whether a user's crontab has too many jobs or variables. Such a crontab would slow down the import for all users.
 fn has_too_many_jobs(text: &str) -> bool {
     let (mut jobs, mut variables_bytes, mut copied_bytes) = (0, 0, 0_usize);
     for line in text.lines().map(str::trim_start) {
@@ -99,7 +100,8 @@ fn has_too_many_jobs(text: &str) -> bool {
         if parse_variable(line, Dialect::Cronie).is_some() {
             variables_bytes += line.len();
         }
-        // Debian's cron accepts fewer lines as variables, and each other line becomes a job.
+        // Count jobs by Debian's rules to get an upper bound. Debian's cron recognizes fewer lines as variable assignments than cronie
+        // does, and treats the remaining lines as jobs.
         if parse_variable(line, Dialect::Debian).is_none() {
             jobs += 1;
             copied_bytes = copied_bytes.saturating_add(variables_bytes);
@@ -112,12 +114,12 @@ fn has_too_many_jobs(text: &str) -> bool {
 struct Line<'a> {
     number: usize,
     schedule: String,
-    /// Whether the schedule has a blank that is not ASCII, as in text from a web page.
+    /// Whether the schedule contains non-ASCII whitespace. This can happen if it was copied from a web page.
     has_unicode_blank: bool,
     /// The text after the schedule.
     rest: &'a str,
     variables: Rc<Variables>,
-    /// The comment directly above, unless it is a drawing of the fields.
+    /// The comment directly above the line. It is empty if that comment is an ASCII diagram of the cron fields.
     description: String,
 }
 
@@ -125,8 +127,8 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     let (mut lines, mut variables, mut comment) = (Vec::new(), Rc::new(Variables::new()), Vec::new());
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if let Some(text) = line.strip_prefix('#') {
-            // Comments become descriptions, which viewers can read. Leave out commented-out variables and job input, which viewers may not
-            // see.
+            // Comments become task descriptions, which users with the viewer role can read. Viewers must not see variables or a job's
+            // standard input, so skip commented-out lines that contain either.
             let text = text.trim();
             let is_job = text.starts_with(|c: char| c == '@' || c.is_ascii_digit())
                 || line.starts_with(crate::origin::MARKER_START);
@@ -139,7 +141,7 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
         if let Some((name, value)) = parse_variable(line, dialect) {
             Rc::make_mut(&mut variables).insert(name.to_owned(), value.to_owned());
         } else if !line.is_empty() {
-            // In cronie, a `-` keeps the run out of the log.
+            // Ignore a leading `-`. In cronie, it only turns off logging for the job.
             let line = line.strip_prefix('-').filter(|_| dialect == Dialect::Cronie).unwrap_or(line);
             let (schedule, rest) = split_words(line, if line.starts_with('@') { 1 } else { 5 });
             let is_drawing = comment.iter().any(|line| line.contains('|') || line.contains("* "));
@@ -158,7 +160,8 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     lines
 }
 
-/// Whether a word can be the name of an account, also in a directory service. A worker would take a number for a user id.
+/// Whether a word can be the name of a local user or of a user in a directory service. A word of only digits is rejected, because a worker
+/// would read it as a user id.
 fn is_user_name(word: &str) -> bool {
     let is_allowed = |c: char| c.is_alphanumeric() || "._-@$\\".contains(c);
     word.chars().all(is_allowed) && !word.starts_with('-') && !word.chars().all(|c| c.is_ascii_digit())
@@ -169,7 +172,7 @@ struct Crontab<'a> {
     dialect: Dialect,
     context: &'a Context<'a>,
     lines: Vec<Line<'a>>,
-    /// Whose crontab it is. `None` means that a user stands before each command.
+    /// The user who owns the crontab. It is `None` for a system crontab, where each line names a user before the command.
     owner: Option<&'a str>,
     /// Differences in behaviour that apply to every job of the file.
     differences: Vec<String>,
@@ -202,7 +205,7 @@ impl<'a> Crontab<'a> {
         Self { file, dialect, context, lines, owner, differences }
     }
 
-    /// Why the cron does not read the file at all.
+    /// Returns the reason why cron ignores the whole file, or `None` if cron reads it.
     fn ignore_reason(&self) -> Option<&str> {
         let name = self.file.name();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
@@ -222,7 +225,8 @@ impl<'a> Crontab<'a> {
     }
 
     fn into_jobs(self) -> Vec<Job> {
-        // A line has no name, so its user and command identify it. Its task then survives a change of the schedule.
+        // Identify each line by its user and command, because crontab lines have no names. A line then maps to the same task after its
+        // schedule changes.
         let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
         for line in &self.lines {
             let (user, command) = self.split_user(line);
@@ -234,7 +238,7 @@ impl<'a> Crontab<'a> {
             jobs.extend(self.convert_lines(identity, lines));
         }
         let ignored = self.ignore_reason().map(str::to_owned);
-        // Debian's cron takes all lines of a file or none.
+        // Debian's cron ignores the whole file if any line is invalid, so skip all jobs in that case.
         let broken = jobs.iter().find(|(_, job)| job.is_invalid && self.dialect == Dialect::Debian);
         let broken = broken
             .map(|(line, _)| format!("does not run there: the cron ignores the whole file, because of line {line}"));
@@ -245,15 +249,16 @@ impl<'a> Crontab<'a> {
         jobs.into_values().collect()
     }
 
-    /// Returns the user of a line, which may be empty, and its command.
+    /// Returns a crontab line's user and command. The user may be an empty string.
     fn split_user(&self, line: &Line<'a>) -> (&'a str, &'a str) {
         self.owner.map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
     }
 
-    /// Converts the lines with the same user and command. They share one task, so adding a line renames no task.
+    /// Converts a group of lines that have the same user and command. The lines are merged into one task, so that adding another such line
+    /// does not change any task's name.
     fn convert_lines(&self, identity: &str, lines: &[&Line<'a>]) -> Vec<(usize, Job)> {
         let (command, _) = split_command_and_stdin(self.split_user(lines[0]).1, self.dialect);
-        // The prefix `USER~` keeps users from forging each other's task names: no user name contains a tilde.
+        // Start the task name with `USER~`. No user name contains a tilde, so a user cannot produce the name of another user's task.
         let source = match (self.owner, self.file.name()) {
             (Some(owner), file) if ["-", "", owner].contains(&file) => format!("{owner}~"),
             (Some(owner), file) => format!("{owner}~{file}-"),
@@ -269,9 +274,10 @@ impl<'a> Crontab<'a> {
                 jobs.push((line.number, alone));
                 continue;
             }
-            // The identity ignores whitespace, which matters within quotes, so compare the exact commands too.
+            // Also compare the exact commands. `identity` ignores differences in whitespace, but whitespace inside quotes changes the
+            // command.
             let variant = (&line.variables, self.split_user(line).1.trim_end());
-            // A line that is repeated starts its command once more.
+            // Give each duplicate line a task of its own, because cron starts the command once per line.
             let repeat = repeats.entry((variant, &line.schedule)).or_insert(0);
             *repeat += 1;
             tasks.entry((variant, *repeat)).or_default().push(line);
@@ -300,7 +306,7 @@ impl<'a> Crontab<'a> {
         jobs
     }
 
-    /// Converts a line into a job whose task has the schedules of `twins`.
+    /// Converts a line into a job. `twins` holds all lines that are merged into the same task, and the task gets all their schedules.
     fn convert_line(&self, line: &Line<'a>, name: &str, twins: &[&Line<'_>]) -> Job {
         let mut descriptions = twins.iter().map(|twin| &twin.description);
         let mut draft = JobDraft {
@@ -312,7 +318,7 @@ impl<'a> Crontab<'a> {
             ..JobDraft::default()
         };
         let (user, text) = self.split_user(line);
-        // With `-n`, cronie sends a mail only after a failure, as a task does.
+        // Drop cronie's option `-n`. It means "send mail only after a failure", which a task does anyway.
         let text = text.strip_prefix("-n ").filter(|_| self.dialect == Dialect::Cronie).unwrap_or(text);
         draft.origin = Some(Origin::CronLine {
             path: self.file.path.clone(),
@@ -376,7 +382,7 @@ impl<'a> Crontab<'a> {
         draft.finish("crontab", expression, Action::Command(action), self.context)
     }
 
-    /// Returns the variables that the cron gives a job.
+    /// Returns the environment variables that cron sets for a job.
     fn environment(&self, line: &Line<'_>, draft: &mut JobDraft) -> Variables {
         let mut env = Variables::clone(&line.variables);
         env.retain(|name, _| {
@@ -420,8 +426,8 @@ fn strip_quotes(text: &str) -> &str {
     inner.unwrap_or(text)
 }
 
-/// Splits a command at its first `%`: the rest is its input, in which `%` ends a line. `\%` is a plain `%`. In the command, Debian's cron
-/// also turns two backslashes into one.
+/// Splits a crontab command at its first unescaped `%`. The text after it is the standard input, where each further `%` becomes a line
+/// break. `\%` is a literal `%`. In the command, Debian's cron also turns two backslashes into one.
 fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
     if dialect == Dialect::Busybox {
         return (text.to_owned(), String::new());
@@ -445,7 +451,7 @@ fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
     if !input.is_empty() && !input.ends_with('\n') {
         input.push('\n');
     }
-    // A backslash makes the blank after it part of the command.
+    // Trim trailing whitespace, unless a backslash escapes it.
     if !command.trim_end().ends_with('\\') {
         command.truncate(command.trim_end().len());
     }

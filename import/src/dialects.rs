@@ -1,7 +1,7 @@
 //! Parses the schedule expressions of other systems, each by its own rules.
 //!
 //! The same five fields mean different times in different systems, so each dialect has its own parser, which copies the quirks of the
-//! original. The result is a native schedule. Commands and policies are left to the importers.
+//! original. The result is a schedule in our own (native) syntax. Commands and policies are left to the importers.
 
 mod javascript;
 mod jvm;
@@ -23,11 +23,11 @@ pub enum Dialect {
     Cronie,
     /// The cron of Alpine and other small systems.
     Busybox,
-    /// `OnCalendar` of a timer.
+    /// The `OnCalendar` setting of a systemd timer.
     Systemd,
-    /// The schedule of a CronJob; also robfig/cron.
+    /// The schedule of a Kubernetes CronJob, or an expression for the Go library robfig/cron.
     Kubernetes,
-    /// The schedule of a job.
+    /// The schedule of a Dkron job.
     Dkron,
     /// Quartz for Java.
     Quartz,
@@ -75,10 +75,10 @@ impl Dialect {
         (Dialect::NodeCron, "node-cron"),
     ];
 
-    /// Reads an expression as this system reads it.
+    /// Parses an expression by the rules of this dialect.
     pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
         let text = text.trim();
-        // The readers call themselves after a zone prefix, so this also limits their depth.
+        // Allow only one time zone prefix. This also limits recursion, because the parsers call themselves on the text after a prefix.
         if text.matches("TZ=").count() > 1 {
             return Err(TranslationError::Refused("it has more than one time zone".to_owned()));
         }
@@ -114,11 +114,10 @@ impl std::str::FromStr for Dialect {
     }
 }
 
-/// Reads one expression as another system reads it.
+/// Translates a schedule expression from another system, following that system's rules.
 ///
 /// # Errors
-///
-/// When that system rejects it or never runs it, or when it has no counterpart here.
+/// Fails if that system would reject the expression or never run it, or if our schedules cannot express it.
 pub fn translate_expression(
     dialect: Dialect,
     text: &str,

@@ -17,9 +17,9 @@ use std::collections::BTreeMap;
 /// Fields that hold the state of a job, and are not imported. `dependent_jobs` only mirrors `parent_job` of other jobs.
 const STATE_FIELDS: [&str; 8] =
     ["id", "success_count", "error_count", "last_success", "last_error", "dependent_jobs", "status", "next"];
-/// Go's time for "not set".
+/// Go's zero time, which Dkron writes for a time that is not set.
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
-/// Dkron's timeout of a request, in seconds.
+/// Dkron's default timeout for an HTTP request, in seconds.
 const HTTP_TIMEOUT_DEFAULT_S: u64 = 30;
 
 #[derive(Deserialize, Default)]
@@ -47,11 +47,10 @@ struct DkronJob {
     others: Value,
 }
 
-/// Reads the jobs of files in JSON.
+/// Imports Dkron jobs from JSON files.
 ///
 /// # Errors
-///
-/// When a file holds something else.
+/// Fails if a file holds neither a Dkron job nor a list of Dkron jobs.
 pub fn import_dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
@@ -125,8 +124,8 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
     }
 }
 
-/// Converts the tags that select nodes. `web:2` means two nodes with this tag, and the smallest count wins. Without a count, the job runs
-/// on all matching nodes.
+/// Converts the Dkron tags that select nodes into placement policies. The value `web:2` selects two nodes whose tag is `web`. If several
+/// tags have a count, the smallest count applies. If no tag has a count, the job runs on all matching nodes.
 fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
     let mut counts = Vec::new();
     for (tag, text) in record.tags.iter().flatten() {
@@ -141,7 +140,7 @@ fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
     }
 }
 
-/// Returns the schedule of a job that runs after each success of another one.
+/// Returns a schedule that runs after each successful run of the job `parent`.
 fn after_parent_expression(parent: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     let schedule = Schedule::After {
         parents: vec![TaskRef::Name { namespace: "default".to_owned(), name: parent.to_owned() }],
@@ -151,7 +150,8 @@ fn after_parent_expression(parent: &str, context: &Context<'_>) -> Result<Expres
     Expression::new(vec![non_cron_translation(schedule)], context)
 }
 
-/// Splits a command as Dkron does without a shell: quotes and backslashes count, and nothing is replaced.
+/// Splits a command into arguments, as Dkron does when it uses no shell. Quotes and backslashes are interpreted, but variables and
+/// wildcards are not expanded.
 fn split_command(command: &str) -> Result<Vec<String>, String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut chars = command.chars();
@@ -178,7 +178,8 @@ fn split_command(command: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// The settings of an executor. Reading a setting removes it, and the remaining ones are reported as left out.
+/// The settings of a Dkron executor. Reading a setting removes it from the map. Settings that remain at the end are reported as not
+/// imported.
 struct ExecutorConfig(BTreeMap<String, String>);
 
 impl ExecutorConfig {
@@ -186,7 +187,7 @@ impl ExecutorConfig {
         self.0.remove(name).filter(|value| !value.is_empty())
     }
 
-    /// Takes a setting only if `parse` accepts it.
+    /// Parses a setting and removes it. If `parse` rejects the value, the setting stays, so that it is reported as not imported.
     fn parse<T>(&mut self, name: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
         let value = self.0.get(name)?;
         let parsed = parse(value);

@@ -1,7 +1,7 @@
-//! A translated schedule, and its runs in both systems.
+//! Computes the run times of a translated schedule, both in this scheduler and in the system that it came from.
 //!
-//! Around clock changes, some systems find different runs depending on when their search starts. No native schedule can express that, so
-//! this module imitates those searches and reports the runs that differ.
+//! Around clock changes, some systems find different runs depending on when they start to search for the next run. No native schedule can
+//! express that, so this module imitates those searches and reports the runs that differ.
 
 use crate::apscheduler::Trigger;
 use crate::clock::{self, is_repeated_local_time, to_local_time};
@@ -18,61 +18,66 @@ use sched_core::schedule::{
 pub struct Context<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
-    /// Zone of expressions that name none, by its IANA name.
+    /// IANA name of the time zone to use if an expression does not specify a zone.
     pub zone: &'a str,
-    /// The time of the import: intervals without an anchor count from it.
+    /// Time of the import. An interval schedule without an anchor is counted from this time.
     pub now: Timestamp,
 }
 
-/// A schedule as its dialect has read it.
+/// The result of parsing an expression by the rules of its dialect.
 pub(crate) struct Translation {
     pub(crate) form: ScheduleForm,
     /// The zone that the expression names, if any.
     pub(crate) zone: Option<String>,
     pub(crate) search: SearchBehavior,
-    /// Expressions whose local times the other system's search chooses from. If empty, `form` is used.
+    /// The importer imitates how the source system searches for the next run. These cron expressions produce the candidate times for that
+    /// search. If this is empty, the candidates come from `form`.
     pub(crate) pool: Vec<NativeCron>,
 }
 
 pub(crate) enum ScheduleForm {
     /// Cron expressions, with their policies for clock changes.
     Cron(Vec<NativeCron>, (SkippedTimePolicy, RepeatedTimePolicy)),
-    /// Anything else.
+    /// A schedule that is not a cron expression.
     Other(Schedule),
 }
 
-/// How the other system's next run depends on the time at which its search starts.
+/// Describes how the original scheduler searches for a job's next run. In some schedulers, the runs that are found depend on when the
+/// search starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SearchBehavior {
-    /// The runs do not depend on the start of the search.
+    /// The run times are the same no matter when the search starts.
     Fixed,
-    /// When the clock repeats an hour, runs in the second pass are found only by a search that starts in that pass.
+    /// When the clock is set back, it passes through one hour twice. The search finds runs in the second pass only if the search itself
+    /// starts during that pass.
     SamePass,
-    /// The search finds only runs whose local time is later than that of its start.
+    /// The search finds a run only if the run's local time is later than the local time at which the search starts.
     LaterOnTheClock,
-    /// The search skips a run with the same local time as its start. `weeks` also skips whole weeks.
+    /// The search skips a run whose local time equals the local time at which the search starts. If `weeks` is set, it also skips the weeks
+    /// that this filter excludes.
     OtherTimeOnTheClock { weeks: Option<WeekFilter> },
-    /// A run that the clock skips starts this many seconds after the change.
+    /// If a clock change skips a run's local time, the run starts this many seconds after the change.
     SecondsAfterGap(i64),
     /// See [`Trigger`].
     Trigger(Box<Trigger>),
 }
 
-/// Every nth week, counted by fugit from Tuesday, 1 January 2019.
+/// Selects every nth week, as the Ruby library fugit does. fugit counts weeks from Tuesday, 1 January 2019.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WeekFilter {
     pub(crate) every: i64,
     pub(crate) plus: i64,
-    /// Days of the month that count in every week.
+    /// Bit set of the days of the month that match regardless of the week.
     pub(crate) days: u64,
 }
 
-/// The first day of fugit's week 1, a Tuesday.
+/// The day on which week 1 begins for the Ruby library fugit. It is a Tuesday.
 pub(crate) const FUGIT_FIRST_WEEK: jiff::civil::Date = jiff::civil::date(2019, 1, 1);
 
 impl WeekFilter {
-    /// Whether fugit's search accepts a time: it looks at the day's beginning first, then at the time itself. In summer, a Tuesday begins
-    /// an hour before its week does.
+    /// Whether the Ruby library fugit accepts the time `at` when it searches for the next run. Both the start of that day and `at` itself
+    /// must lie in a selected week. The two can be in different weeks, because fugit's weeks begin on Tuesday at midnight, but one hour
+    /// later during summer time.
     fn accept(self, zone: &TimeZone, at: Timestamp) -> bool {
         let instant = |date: jiff::civil::Date| Some(date.to_zoned(zone.clone()).ok()?.timestamp().as_second());
         let Some(first) = instant(FUGIT_FIRST_WEEK) else {
@@ -84,14 +89,14 @@ impl WeekFilter {
     }
 }
 
-/// Consecutive candidates that a search may skip before it gives up: two hours of one run per second.
+/// A search gives up after it has rejected this many candidate times in a row. That covers two hours of a schedule that runs every second.
 const SKIPPED_RUNS_MAX: usize = 2 * 3600;
 
-/// A schedule as the other system evaluates it.
+/// A schedule, evaluated by the rules of the system that it is imported from.
 struct SourceSchedule {
     search: SearchBehavior,
     zone: TimeZone,
-    /// All times that the search can return.
+    /// The candidate run times from which the original scheduler picks the next run.
     runs: Recurrence,
 }
 
@@ -193,12 +198,13 @@ impl Expression {
         collect_runs(after, most, |after| self.here.next_after(after).at())
     }
 
-    /// Returns the first runs in the other system after an instant.
+    /// Returns the next run times after `after`, as the original scheduler would compute them.
     pub fn next_runs_in_source(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
         collect_runs(after, most, |after| self.there.iter().filter_map(|there| there.next_after(after)).min())
     }
 
-    /// Compares the runs from an instant on, and after the next clock changes. Each line names runs that are only in one place.
+    /// Compares the run times in both systems, starting at `now` and at each of the next clock changes. Each returned line describes runs
+    /// that happen in only one of the two systems.
     pub fn differences(&self, now: Timestamp) -> Vec<String> {
         let Some(there) = self.there.iter().find(|there| there.search != SearchBehavior::Fixed) else {
             return Vec::new();
@@ -226,7 +232,7 @@ impl Expression {
                 self.next_runs_after_import(start, COMPARED_RUNS_MAX),
                 self.next_runs_in_source(start, COMPARED_RUNS_MAX),
             );
-            // Beyond the last run of the shorter list, nothing is known.
+            // Both lists of runs are truncated, so compare them only over the time range that both cover.
             let end = match (here.last(), there.last()) {
                 (Some(here), Some(there)) => *here.min(there),
                 _ => Timestamp::MAX,
@@ -251,9 +257,10 @@ impl Expression {
     }
 }
 
-/// Clock changes after which runs are compared: those of about a year.
+/// Number of upcoming clock changes that serve as starting points for comparing run times. Three changes cover about a year.
 const COMPARED_CLOCK_CHANGES_MAX: usize = 3;
-/// Runs that are compared from each instant on: those of an hour, one a minute, and some more.
+/// Number of run times to compare between the two systems, starting from now and again from each clock change. For a job that runs every
+/// minute, this covers more than an hour.
 const COMPARED_RUNS_MAX: usize = 100;
 
 pub(crate) fn collect_runs(
@@ -283,7 +290,7 @@ pub(crate) fn non_cron_translation(schedule: Schedule) -> Translation {
 }
 
 impl Fields {
-    /// Returns the translation of these fields, with these policies for clock changes.
+    /// Converts these fields into a `Translation`. `clock` holds the policies for times that a clock change skips or repeats.
     pub(crate) fn to_translation(
         &self,
         clock: (SkippedTimePolicy, RepeatedTimePolicy),

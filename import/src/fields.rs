@@ -1,22 +1,22 @@
 //! Parses the fields of another system's cron expression, and writes them in native syntax.
 //!
-//! A field becomes a set of numbers, so that dialects need only say how they read an item. The original spelling is kept wherever it means
-//! the same in native syntax.
+//! A field becomes a set of numbers, so each dialect only has to define how it parses one list item. The original spelling is kept wherever
+//! it means the same in native syntax.
 
 use crate::error::TranslationError;
 use sched_core::schedule::{
     CRON_MONTH_NAMES, DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, bit_ranges, range_bits,
 };
 
-/// A field of an expression, with the numbers that it can contain.
+/// Describes one field of a cron expression, such as the hour: its name and its range of valid numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FieldSpec {
     pub(crate) name: &'static str,
     pub(crate) least: u8,
     pub(crate) most: u8,
-    /// The last number of a wildcard, and of a step without an end.
+    /// The highest number that a wildcard covers. An open-ended step such as `5/15` also stops at this number.
     pub(crate) end: u8,
-    /// Names of the numbers, from `least` on.
+    /// Names that can be used instead of numbers, such as `jan`. The first name stands for the lowest valid number, `least`.
     pub(crate) names: &'static [&'static str],
 }
 
@@ -28,21 +28,21 @@ pub(crate) const MONTH: FieldSpec = FieldSpec { name: "month", least: 1, most: 1
 /// Sunday is 0.
 pub(crate) const WEEKDAY: FieldSpec =
     FieldSpec { name: "weekday", least: 0, most: 6, end: 6, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] };
-/// Sunday is 0 and 7. Wildcards end with Saturday.
+/// Weekday field in which both 0 and 7 mean Sunday. A wildcard covers 0 to 6.
 pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
-/// Sunday is 0 and 7. Wildcards and steps without an end include 7.
+/// Weekday field in which both 0 and 7 mean Sunday. Wildcards and open-ended steps such as `1/2` extend to 7.
 pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec { end: 7, ..WEEKDAY_SUNDAY_0_OR_7 };
 
 /// Full names of the weekdays, from Monday.
 pub(crate) const WEEKDAY_NAMES: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-/// A system's handling of the forms on which systems disagree.
+/// Defines how a dialect treats the syntax on which cron implementations disagree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyntaxRules {
-    /// Characters that stand for every number.
+    /// The characters that act as a wildcard.
     pub(crate) open: &'static str,
-    /// `5/15`: a start with a step, but no end.
+    /// How to treat an item such as `5/15`, which has a start and a step but no end.
     pub(crate) start: StepWithoutEndRule,
     /// `22-2`: a range whose end is before its start.
     pub(crate) reversed: ReversedRange,
@@ -52,19 +52,19 @@ pub(crate) struct SyntaxRules {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum StepWithoutEndRule {
     Rejected,
-    /// The step is ignored.
+    /// The step is ignored, so only the start value matches.
     Alone,
-    /// It continues to the last number of the field.
+    /// A step without an end, such as `5/15`, continues up to the field's highest value.
     ToEnd,
 }
 
-/// See [`SyntaxRules::reversed`].
+/// How to treat a range whose start is greater than its end. See [`SyntaxRules::reversed`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReversedRange {
     Rejected,
-    /// It is accepted and contains nothing.
+    /// The range is accepted, but matches nothing.
     Empty,
-    /// It continues at the first number of the field.
+    /// The range wraps around from the last number of the field to the first.
     Round,
 }
 
@@ -91,7 +91,7 @@ impl FieldSpec {
         number.filter(|_| digits).ok_or_else(|| self.invalid_value_error(text))
     }
 
-    /// Returns a set of all numbers.
+    /// Returns the bit set of all numbers that a wildcard matches.
     pub(crate) fn wildcard_bits(&self) -> u64 {
         range_bits(self.least, self.end, 1)
     }
@@ -129,7 +129,7 @@ impl FieldSpec {
         }
     }
 
-    /// Reads a step; a large one leaves only the first number.
+    /// Parses the step after a `/`. The step is capped at 255, which is so large that only the first number of the range matches.
     pub(crate) fn parse_step(&self, step: &str, item: &str) -> Result<u8, TranslationError> {
         let number = step.parse::<u32>().ok().filter(|step| *step > 0);
         let number = number.ok_or_else(|| self.invalid_value_error(item))?;
@@ -146,7 +146,7 @@ impl FieldSpec {
         Ok(self.field_from_bits(text, numbers))
     }
 
-    /// Reads the number after `#`: which of a month's Mondays, for example, is meant. An error quotes `item`.
+    /// Parses the number after `#`, such as the 2 in `MON#2` (the second Monday of the month). An error quotes `item`.
     pub(crate) fn parse_nth(&self, nth: &str, item: &str) -> Result<u8, TranslationError> {
         nth.parse().ok().filter(|nth| (1..=5).contains(nth)).ok_or_else(|| self.invalid_value_error(item))
     }
@@ -156,19 +156,19 @@ impl FieldSpec {
         self.field_from_bits("*", self.wildcard_bits())
     }
 
-    /// Returns a field that contains the numbers of a list.
+    /// Parses a comma-separated list into a `Field`, using the syntax rules in `forms`.
     pub(crate) fn parse_field(&self, text: &str, forms: SyntaxRules) -> Result<Field, TranslationError> {
         self.parse_list(text, |unit, item| unit.parse_item(item, forms))
     }
 
-    /// Returns a field with these numbers; `text` is their text in the other system.
+    /// Creates a `Field` from the bit set `numbers`. `text` is the field's original spelling in the other system.
     pub(crate) fn field_from_bits(&self, text: &str, numbers: u64) -> Field {
-        // Sunday counts once, as 0.
+        // Map weekday 7 to 0, because both mean Sunday.
         let numbers = if self.name == "weekday" { (numbers | numbers >> 7) & WEEKDAY.wildcard_bits() } else { numbers };
         Field { numbers, special: Vec::new(), text: text.to_owned() }
     }
 
-    /// Writes a set of numbers as this system reads them: in its original form if it means the same here.
+    /// Formats a set of numbers in our cron syntax. The original `text` is kept if it has the same meaning in our syntax.
     fn write(&self, text: &str, numbers: u64) -> String {
         let here = if self.most == 6 { &WEEKDAY_SUNDAY_0_OR_7 } else { self };
         if numbers == self.wildcard_bits() {
@@ -190,21 +190,21 @@ impl FieldSpec {
 /// The numbers that a field contains.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Field {
-    /// Bit n is number n.
+    /// Bit n is set if the field matches the number n.
     pub(crate) numbers: u64,
-    /// Forms that are not fixed numbers, as this system writes them: `L`, `15W`, `5#2`, `H(0-9)`.
+    /// Items that are not fixed numbers, in our cron syntax: `L`, `15W`, `5#2`, `H(0-9)`.
     pub(crate) special: Vec<String>,
-    /// Text of the numbers in the other system.
+    /// The original spelling of `numbers` in the other system's expression.
     pub(crate) text: String,
 }
 
 impl Field {
-    /// Returns a field of special forms only.
+    /// Creates a field that has only a special item, such as `L` or `15W`, and no plain numbers.
     pub(crate) fn from_special_forms(form: impl Into<String>) -> Self {
         Self { numbers: 0, special: vec![form.into()], text: String::new() }
     }
 
-    /// Adds the numbers and special forms of another item of the list.
+    /// Merges the numbers and special forms of `other`, another item in the same comma-separated list, into this field.
     pub(crate) fn add(&mut self, other: Field) {
         self.numbers |= other.numbers;
         self.special.extend(other.special);
@@ -244,15 +244,15 @@ pub(crate) struct Fields {
     pub(crate) weekdays: Field,
     /// The year field in native syntax; `None` for every year.
     pub(crate) years: Option<String>,
-    /// Whether a day must match both day fields; otherwise one is enough.
+    /// Whether a date must match both `days` and `weekdays`. If false, a match in either field is enough.
     pub(crate) both: bool,
 }
 
-/// An expression of this system.
+/// A cron expression in our own syntax.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct NativeCron {
     text: String,
-    /// Whether the hours are fixed. The policies `shift` and `skip` apply only to such expressions.
+    /// Whether the hour field has no wildcard. The DST policies `shift` and `skip` apply only to such expressions.
     fixed_hours: bool,
 }
 
@@ -275,7 +275,7 @@ impl Fields {
         })
     }
 
-    /// Returns the fields of an expression without seconds and years.
+    /// Builds the fields for a five-field cron expression, which specifies neither seconds nor years.
     pub(crate) fn from_five_fields(minutes: Field, hours: Field, days: Field, months: Field, weekdays: Field) -> Self {
         Self {
             seconds: SECOND.field_from_bits("0", 1),
@@ -289,11 +289,10 @@ impl Fields {
         }
     }
 
-    /// Writes the expression as this system reads it.
+    /// Formats the fields as a cron expression in our own syntax.
     ///
     /// # Errors
-    ///
-    /// When a field contains nothing, so that the expression never matches.
+    /// Fails if a field matches no value, because the expression would never run.
     pub(crate) fn to_native_cron(&self) -> Result<NativeCron, TranslationError> {
         let (day, weekday) = self.day_fields();
         let never = [&self.seconds, &self.minutes, &self.hours, &self.months].into_iter().any(Field::is_empty);
@@ -309,14 +308,14 @@ impl Fields {
         Ok(NativeCron { text: fields.join(" "), fixed_hours: !hour.contains('*') })
     }
 
-    /// Whether the job runs on a day, special forms aside.
+    /// Whether the job runs on `date`. Special items such as `L` or `15W` are ignored.
     pub(crate) fn runs_on_day(&self, date: jiff::civil::Date) -> bool {
         let day = self.days.numbers >> date.day() & 1 == 1;
         let weekday = self.weekdays.numbers >> date.weekday().to_sunday_zero_offset() & 1 == 1;
         self.months.numbers >> date.month() & 1 == 1 && if self.both { day && weekday } else { day || weekday }
     }
 
-    /// Writes the two day fields; an empty one means that no day matches.
+    /// Formats the day-of-month field and the weekday field. If either string is empty, no day matches.
     fn day_fields(&self) -> (String, String) {
         let (days, weekdays) = (self.days.write(&MONTH_DAY), self.weekdays.write(&WEEKDAY));
         let open = "*".to_owned();
@@ -333,7 +332,8 @@ impl Fields {
     }
 }
 
-/// Joins expressions and finds the simplest policy that treats clock changes in this way.
+/// Joins cron expressions into one schedule. Chooses the simplest DST policy that handles skipped times as `gap` specifies, and repeated
+/// times as `fold` specifies.
 pub(crate) fn cron_schedule(
     written: &[NativeCron],
     zone: &str,
@@ -357,7 +357,7 @@ pub(crate) fn is_wildcard(text: &str) -> bool {
     matches!(text, "*" | "?")
 }
 
-/// Returns the name or range of names at the start of an item: `MON-FRI` of `MON-FRI/2`, and `MON-` of `MON-5`.
+/// Returns the name or range of names at the start of an item. For example, `MON-FRI/2` gives `MON-FRI`, and `MON-5` gives `MON-`.
 pub(crate) fn leading_names(item: &str) -> &str {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     let rest = item.trim_start_matches(is_letter);
@@ -365,7 +365,7 @@ pub(crate) fn leading_names(item: &str) -> &str {
     &item[..item.len() - rest.len()]
 }
 
-/// Returns the fields of an expression, if there are as many as the system wants.
+/// Splits an expression at whitespace. Fails unless it has exactly `N` fields.
 pub(crate) fn split_fields<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
     let fields: Vec<&str> = text.split_ascii_whitespace().collect();
     let found = fields.len();

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Metadata of a CronJob that is carried over, or that Kubernetes keeps for itself.
+/// Metadata keys of a CronJob that cause no warning, because they are either imported or internal to Kubernetes.
 const KNOWN_METADATA: [&str; 10] = [
     "name",
     "namespace",
@@ -29,19 +29,20 @@ const KNOWN_METADATA: [&str; 10] = [
     "managedFields",
     "selfLink",
 ];
-/// Annotations of a CronJob that are not reported as left out.
+/// Annotations of a CronJob that cause no warning. All other annotations are reported as not imported.
 const KNOWN_ANNOTATIONS: [&str; 2] = ["description", "kubectl.kubernetes.io/last-applied-configuration"];
-/// `backoffLimit` of Jobs that state none.
+/// Kubernetes' default for a Job's `backoffLimit`.
 const BACKOFF_LIMIT_DEFAULT: u64 = 6;
-/// The first and the longest delay between the tries of a Job. The delay grows by the default factor of tasks.
+/// Initial and maximum delay between the tries of a Kubernetes Job. The growth factor needs no setting, because a task's default
+/// `retry_factor` applies.
 const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 
 /// The kind of action that a CronJob becomes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CronJobAction {
-    /// A task that runs its Jobs, in a cluster of Kubernetes.
+    /// The task creates a Job in a Kubernetes cluster for each run.
     Job,
-    /// A task that runs its container on the machine of a worker.
+    /// The task runs the CronJob's container directly on a worker's machine.
     Container,
 }
 
@@ -70,7 +71,7 @@ fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::
 ///
 /// # Errors
 ///
-/// When a file is neither YAML nor JSON.
+/// Fails if a file is neither YAML nor JSON.
 pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
@@ -117,14 +118,14 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
     }
     report_other_fields(object, &spec, &mut draft);
     let overlap = match spec.concurrency_policy.as_deref() {
-        // The Job that was held back starts when the one before it ends.
+        // `Forbid` maps to `queue-one`, because Kubernetes starts the blocked Job when the previous Job ends.
         Some("Forbid") => "queue-one",
         Some("Replace") => "replace",
         None | Some("Allow") => "allow",
         Some(other) => return draft.into_invalid_job(format!("concurrencyPolicy {other:?} is not valid there")),
     };
     draft.set_policy("overlap", overlap);
-    // After a pause, the latest missed run starts, if it is not older than the deadline.
+    // After an outage, Kubernetes starts the latest missed run, unless it is older than `startingDeadlineSeconds`.
     match spec.starting_deadline_seconds {
         Some(seconds) => {
             draft.set_policy("missed", "latest");
@@ -176,7 +177,7 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
         ("annotation ", &metadata["annotations"], &KNOWN_ANNOTATIONS),
         ("spec.", &spec.others, &[]),
         ("jobTemplate.", template, &["metadata", "spec"]),
-        // The controller gives each Job its own name.
+        // Do not report the template's `name`, because the CronJob controller ignores it and names each Job itself.
         ("jobTemplate.metadata.", &template["metadata"], &["name", "labels", "annotations", "creationTimestamp"]),
     ];
     for (prefix, object, understood) in levels {
@@ -184,8 +185,8 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
     }
 }
 
-/// Returns the anchor of an `@every` schedule. Kubernetes counts from the last run. That time is taken modulo the interval, so that every
-/// import gives the same anchor.
+/// Returns the anchor of an `@every` schedule. Kubernetes counts the interval from the last run. The anchor is the time of that run modulo
+/// the interval, so that a later import gives the same anchor.
 fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Timestamp {
     let every_ms = schedule.split_once("@every ").and_then(|(_, every)| parse_duration(every).ok());
     let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
@@ -199,7 +200,8 @@ fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Time
     Timestamp::from_millis(known.map_or(0, |at| at.as_millis().rem_euclid(every_ms)))
 }
 
-/// Returns the schedule that a CronJob really follows. Jobs are named after their minute, so at most one starts per minute.
+/// Returns the schedule that a CronJob really follows: an interval below one minute becomes `@every 1m`. Kubernetes names each Job after
+/// its scheduled minute, so it starts at most one Job per minute.
 fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
     let every_ms = given.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
@@ -209,7 +211,7 @@ fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
     "@every 1m"
 }
 
-/// Carries over how often and how long a Job tries.
+/// Converts a Job's `backoffLimit` and `activeDeadlineSeconds` into the task's retry policy and time limit.
 fn convert_retry_policy(job: &Value, draft: &mut JobDraft) {
     let pod = &job["template"]["spec"];
     let retries = job["backoffLimit"].as_u64().unwrap_or(BACKOFF_LIMIT_DEFAULT);
@@ -234,7 +236,7 @@ fn convert_retry_policy(job: &Value, draft: &mut JobDraft) {
     }
 }
 
-/// Returns the action that creates the Job in its namespace.
+/// Returns an action that creates a Job from `template` in the given Kubernetes namespace.
 fn action_from_template(template: &Value, namespace: Option<&str>) -> Action {
     let given = &template["metadata"];
     let parts = [

@@ -1,7 +1,7 @@
 //! Reads the schedules and jobs of other schedulers, and translates them into tasks.
 //!
-//! The input is text, and the output is a plan: for each job, the schedule in words, the next starts in both systems, the differences, and
-//! the task. Throughout this crate, "there" means the other system and "here" means this scheduler.
+//! The input is text, and the output is a plan: for each job, the schedule in words, the next run times in both systems, the differences,
+//! and the task. Throughout this crate, "there" means the other system and "here" means this scheduler.
 //!
 //! An expression is parsed by the rules of its own system (`dialects/`) and written in native syntax (`fields.rs`), so the scheduler itself
 //! never evaluates another dialect. Quirks that no native schedule can express are imitated in `expression.rs`, so that a plan can name the
@@ -10,7 +10,7 @@
 //! Each importer lists what it understands, and reports every other key, line and prefix. A task's name and definition depend only on its
 //! own job: not on its position, on other jobs, or on the time of the import.
 //!
-//! [`calendar`] reads iCalendar files: the times in which tasks do not run.
+//! [`calendar`] reads iCalendar files, which define the times in which tasks do not run.
 #![forbid(unsafe_code)]
 
 mod apscheduler;

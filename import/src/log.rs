@@ -8,14 +8,14 @@ use sched_core::Timestamp;
 use serde_json::Value;
 
 const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-/// A line without a year may be this far in the future, because of a wrong zone or clock.
+/// When the year of a log line is inferred, the resulting time may lie this far in the future. This tolerates a wrong time zone or clock.
 const FUTURE_MS_MAX: i64 = 86_400_000;
 /// Lines may be out of order by this much. A larger step backwards means that the clock was set back.
 const DISORDER_MS_MAX: i64 = 5000;
-/// The year 2000. Earlier lines come from a machine that has booted without a clock.
+/// Start of the year 2000. Lines with an earlier time are rejected, because they come from a machine that booted without a valid clock.
 const EARLIEST: Timestamp = Timestamp::from_millis(946_684_800_000);
 
-/// What a line reports.
+/// The event that a log line reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Event {
     /// Cron has started a command.
@@ -23,23 +23,23 @@ pub(crate) enum Event {
         user: String,
         command: String,
     },
-    /// systemd begins to start a unit, given by its name or else by its description.
+    /// systemd is starting a unit. The string is the unit's name, or its description if the line has no name.
     Starting(String),
-    /// systemd has started a unit. For a simple service it is the only line.
+    /// systemd has started a unit. A service with `Type=simple` logs only this event, and no `Starting`.
     Started(String),
     /// The machine has booted.
     Boot,
     Other,
 }
 
-/// Reads the lines of one log in their order.
+/// Parses the lines of one log, from first to last.
 #[derive(Clone)]
 pub(crate) struct LineParser {
     zone: TimeZone,
     now: Timestamp,
     previous: Timestamp,
     boot_id: Option<String>,
-    /// The host of the last line that names one.
+    /// The most recent host name seen in the log.
     pub(crate) host: String,
 }
 
@@ -53,7 +53,7 @@ impl LineParser {
         if line.starts_with("-- Boot ") || line.starts_with("-- Reboot ") {
             return Some((None, Event::Boot));
         }
-        // Remarks of `journalctl`, and further lines of a message.
+        // Ignore empty lines, `journalctl`'s own `-- ` notes, and the continuation lines of multi-line messages.
         if line.is_empty() || line.starts_with("-- ") || line.starts_with(' ') {
             return Some((None, Event::Other));
         }
@@ -96,10 +96,11 @@ impl LineParser {
         Some((at, parse_message(program, pid, message)))
     }
 
-    /// Returns the latest past instant with this local time. Where the clock repeats it, the line before decides.
+    /// Infers the year: returns the most recent instant with this local date and time. If a clock change makes the local time ambiguous,
+    /// the time of the previous line decides which instant is meant.
     fn latest_instant(&self, month: i8, day: i8, time: jiff::civil::Time) -> Option<Timestamp> {
         let this_year = crate::clock::to_local_time(&self.zone, self.now).year();
-        // 29 February is up to four years ago.
+        // Search four years back, because the last 29 February can be that long ago.
         (this_year - 4..=this_year + 1).rev().find_map(|year| {
             let local = jiff::civil::Date::new(year, month, day).ok()?.to_datetime(time);
             let earlier = from_jiff(self.zone.to_ambiguous_timestamp(local).earlier().ok()?);
@@ -122,7 +123,7 @@ fn parse_message(program: &str, pid: &str, message: &str) -> Event {
     let event = match program.to_ascii_lowercase().trim_start_matches("/usr/sbin/") {
         "cron" | "crond" if message == "(CRON) INFO (Running @reboot jobs)" => Some(Event::Boot),
         "cron" | "crond" => parse_cron_message(message),
-        // Other processes with this name manage the units of users.
+        // Accept only PID 1, because other `systemd` processes manage the units of individual users.
         "systemd" if pid == "1" => parse_systemd_message(message),
         "kernel" if message.contains("Linux version ") => Some(Event::Boot),
         _ => None,
@@ -130,7 +131,7 @@ fn parse_message(program: &str, pid: &str, message: &str) -> Event {
     event.unwrap_or(Event::Other)
 }
 
-/// Reads `(USER) CMD (COMMAND)`. With `cron -L 8`, `[PID] ` stands before the command.
+/// Parses a cron log message, `(USER) CMD (COMMAND)`. With `cron -L 8`, the command has the prefix `[PID] `, which is removed.
 fn parse_cron_message(message: &str) -> Option<Event> {
     let (user, rest) = split_word(message);
     let command = rest.strip_prefix("CMD (")?.strip_suffix(')')?;
@@ -156,7 +157,7 @@ fn parse_systemd_message(message: &str) -> Option<Event> {
     }
 }
 
-/// Returns the command of a crontab's line as [`Event::Command`] has it. Cron logs it up to the first `%` that is not escaped.
+/// Converts a command from a crontab into the form that [`Event::Command`] holds. Cron logs a command only up to its first unescaped `%`.
 pub(crate) fn logged_command(written: &str) -> String {
     let mut is_escaped = false;
     let end = written.chars().take_while(|c| {
@@ -167,7 +168,8 @@ pub(crate) fn logged_command(written: &str) -> String {
     normalize_command(&end.collect::<String>())
 }
 
-/// Writes unprintable bytes as cron does. Backslashes are left out, because versions of cron differ in those that they keep.
+/// Escapes unprintable bytes as cron does in its log. All backslashes are removed, because cron versions differ in which backslashes they
+/// log.
 fn normalize_command(command: &str) -> String {
     let mut text = String::new();
     for byte in command.bytes() {

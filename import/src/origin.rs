@@ -1,46 +1,47 @@
-//! Where an imported job comes from, and how a take-over disables the original.
+//! Records where an imported job comes from, and disables the original job when this scheduler takes it over.
 //!
 //! A crontab line is commented out with a marker that names its task, so that it can be restored after other edits. The caller reads and
 //! writes the files.
 
 use serde::{Deserialize, Serialize};
 
-/// The drop-in that keeps a timer from starting. It sorts last, so that no other one resets its condition.
+/// File name of the systemd drop-in that disables a timer after its job was taken over. The name sorts last, so that no other drop-in can
+/// reset the condition that this file sets.
 pub const TAKE_OVER_DROP_IN: &str = "zz-sched-take-over.conf";
 
 /// The line of a crontab, or the timer, that a job comes from.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// Lines of a crontab with the same command.
+    /// One or more crontab lines that run the same command.
     CronLine {
         /// The crontab.
         path: String,
-        /// The numbers of the lines that share the task, from 1.
+        /// Line numbers, counted from 1, of all lines that were merged into the task.
         numbers: Vec<usize>,
         /// The user that runs the command.
         user: String,
-        /// The command as it is written, with `%` and its input.
+        /// The command exactly as in the crontab, including any `%` and the standard input after it.
         command: String,
     },
     /// A timer of systemd.
     Timer {
-        /// Its unit file, or that of its template.
+        /// Path of the timer's unit file. For an instance of a template, this is the template's file.
         path: String,
-        /// Its name, such as `logrotate.timer`.
+        /// The timer's name, such as `logrotate.timer`.
         unit: String,
-        /// The unit that it starts.
+        /// The service that the timer starts.
         service: String,
-        /// The description of that unit. Some versions of systemd log it in place of the name.
+        /// The service's description. Some versions of systemd log the description instead of the service's name.
         description: String,
-        /// `User` of that unit, which may be empty; `None` with `DynamicUser`.
+        /// The service's `User` setting, which may be empty. It is `None` if the service uses `DynamicUser`.
         user: Option<String>,
-        /// `AccuracySec`.
+        /// The timer's `AccuracySec` setting, in milliseconds.
         accuracy_ms: u64,
     },
 }
 
-/// Returns the text that turns the line of a task into a comment.
+/// Returns the prefix that comments out a crontab line and names the task that replaces it.
 pub fn take_over_marker(task: &str) -> String {
     format!("{MARKER_START}{task}: ")
 }
@@ -48,7 +49,7 @@ pub fn take_over_marker(task: &str) -> String {
 /// The beginning of every take-over marker.
 pub(crate) const MARKER_START: &str = "# taken over by sched as ";
 
-/// Returns the lines of a crontab, with their ends. They are bytes, because a comment may have any encoding.
+/// Splits a crontab into lines, keeping the line endings. It works on bytes, because comments may have any encoding.
 fn split_lines(crontab: &[u8]) -> impl Iterator<Item = &[u8]> {
     crontab.split_inclusive(|byte| *byte == b'\n')
 }
@@ -68,7 +69,7 @@ pub fn has_marked_line(crontab: &[u8], marker: &str) -> bool {
     split_lines(crontab).any(|line| line.starts_with(marker.as_bytes()))
 }
 
-/// Returns a crontab with a marker before one line, or `None` if that line does not run the command.
+/// Returns the crontab with `marker` inserted at the start of line `number`. Returns `None` if that line does not run `command`.
 pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> Option<Vec<u8>> {
     let mut lines: Vec<&[u8]> = split_lines(crontab).collect();
     let place = number.checked_sub(1)?;
@@ -77,7 +78,8 @@ pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> 
     Some(lines.concat())
 }
 
-/// Returns a crontab without a marker, wherever its line is by now.
+/// Returns the crontab with `marker` removed from every line that starts with it. This works even if the line has moved since it was
+/// marked.
 pub fn unmark_line(crontab: &[u8], marker: &str) -> Vec<u8> {
     let lines = split_lines(crontab).map(|line| line.strip_prefix(marker.as_bytes()).unwrap_or(line));
     lines.flatten().copied().collect()

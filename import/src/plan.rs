@@ -1,7 +1,7 @@
 //! The result of an import: for each job, its task and how the task behaves differently.
 //!
-//! Every importer fills in a [`JobDraft`], so validation and the preview of runs exist once. A job that cannot be imported stays in the
-//! plan with the reason. Nothing here talks to a cluster.
+//! Every importer fills in a [`JobDraft`], so all importers share the code that validates tasks and previews their runs. A job that cannot
+//! be imported stays in the plan with the reason. Nothing here talks to a cluster.
 
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression, collect_runs};
@@ -16,36 +16,37 @@ use sched_proto::params::check_declarations;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The label of imported tasks. Its value is the system that they come from.
+/// Name of the label that marks imported tasks. The label's value is the system from which the task was imported.
 pub const IMPORT_LABEL: &str = "imported";
-/// Next runs that a plan shows.
+/// Number of upcoming run times that an import plan shows for each job.
 const PREVIEW_RUNS: usize = 3;
-/// The longest grace of a task, for jobs that make up for a missed run however old it is.
+/// The largest allowed value of the policy `grace`. It is used for jobs that catch up on a missed run, however old that run is.
 const MISSED_RUN_GRACE_MAX: &str = "3650d";
-/// Exit code 75 asks for a snooze of one minute. This lower limit turns it into a failure, so the command does not start again.
+/// Value of `snooze_max` for jobs that must start only once. A command that exits with code 75 is normally snoozed, and starts again after
+/// one minute. Because this limit is shorter than a minute, the run fails instead.
 const SINGLE_START_SNOOZE_MAX: &str = "59s";
-/// Maximum number of other jobs with the same name that a message lists.
+/// If several jobs have the same name, the warning lists at most this many of the other jobs.
 const NAMED_SOURCES_MAX: usize = 5;
 
-/// A file of the other system.
+/// An input file from the scheduler whose jobs are imported.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct File {
     /// The path of the file, or `-` for standard input.
     pub path: String,
-    /// Its content. U+FFFD stands for bytes that are not UTF-8.
+    /// The file's content. Bytes that are not valid UTF-8 are replaced with U+FFFD.
     pub text: String,
-    /// The user whose crontab or unit it is, as the operator states. `None` means the one that its path names.
+    /// The user who owns this crontab or unit, as given by the operator. If this is `None`, the user is derived from the path.
     pub owner: Option<String>,
-    /// Whether the operator states that it is a crontab or unit of the system, whose jobs name their users.
+    /// Whether the operator declared the file to be a system crontab or unit. In such a file, each job names the user that it runs as.
     pub is_of_system: bool,
-    /// Why none of its jobs is imported, for example because the cron there rejects its owner.
+    /// If set, no job in the file is imported, for this reason. For example, cron may reject the file's owner.
     pub refusal: Option<String>,
-    /// Whether a byte order mark was removed from its content.
+    /// Whether a byte order mark was removed from the file's content.
     pub has_bom: bool,
 }
 
 impl File {
-    /// Returns a job that stands for the whole file.
+    /// Returns a draft job that represents the whole file, for reporting a problem with the file.
     pub(crate) fn to_draft(&self) -> JobDraft {
         JobDraft { source: self.path.clone(), name: self.name().to_owned(), ..JobDraft::default() }
     }
@@ -55,45 +56,45 @@ impl File {
         self.path.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Returns the name of the folder.
+    /// Returns the name of the folder that contains the file.
     pub(crate) fn folder(&self) -> &str {
         let mut folders = self.path.rsplit('/').skip(1);
         folders.find(|name| !matches!(*name, "" | ".")).unwrap_or_default()
     }
 }
 
-/// A job of another system.
+/// A job from the scheduler whose jobs are being imported.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Job {
-    /// Its location, such as `/etc/crontab:12`.
+    /// Where the job is defined, such as `/etc/crontab:12`.
     pub source: String,
-    /// Its lines or timer, if it is a job of cron or systemd.
+    /// The crontab lines or systemd timer that the job comes from. It is `None` for other systems.
     pub origin: Option<Origin>,
     /// The name of the task. Jobs with the same name share one task.
     pub name: String,
     /// The namespace of the task.
     pub namespace: String,
-    /// Whether the other system rejects it. Its name is then a guess.
+    /// Whether the job is invalid in the other system too. If so, `name` is only a guess.
     pub is_invalid: bool,
     /// The schedule as it is written in the other system.
     pub schedule: String,
-    /// Its schedule in words.
+    /// A description of the job's schedule in words.
     pub words: String,
-    /// User and command in words; empty for other actions.
+    /// The user and the command, formatted for display. It is empty if the action is not a command.
     pub action_words: String,
-    /// The next runs in the other system; empty if they cannot be known.
+    /// The job's next run times in the scheduler that it is imported from. Empty if they cannot be determined.
     pub there: Vec<Timestamp>,
     /// The next runs of the imported task.
     pub here: Vec<Timestamp>,
-    /// Differences in behaviour here.
+    /// The ways in which the imported task behaves differently from the original job.
     pub differences: Vec<String>,
-    /// Settings without a counterpart here; without a task, the reason for that.
+    /// Settings that could not be imported. If `task` is `None`, this holds the reason why the job was skipped.
     pub left_out: Vec<String>,
     /// The task, if there is one.
     pub task: Option<TaskSpec>,
 }
 
-/// A job while it is read.
+/// A job under construction, which an importer fills in.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobDraft {
     pub(crate) source: String,
@@ -103,7 +104,7 @@ pub(crate) struct JobDraft {
     pub(crate) description: String,
     pub(crate) owner: String,
     pub(crate) schedule: String,
-    /// Whether the run times in the other system depend on something that the files do not say.
+    /// Whether the job's run times in the original scheduler depend on information that is not in the imported files.
     pub(crate) has_unknown_times: bool,
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
@@ -113,14 +114,14 @@ pub(crate) struct JobDraft {
 }
 
 impl JobDraft {
-    /// Sets a policy, in the syntax of a task document. An invalid value is reported as left out.
+    /// Sets a policy, using the syntax of a task document. An invalid value is added to `left_out` instead.
     pub(crate) fn set_policy(&mut self, name: &str, text: &str) {
         if self.policy.set(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
         }
     }
 
-    /// Adds an item to a policy that is a list. An invalid item is reported as left out.
+    /// Adds an item to a policy that is a list. An invalid item is added to `left_out` instead.
     pub(crate) fn add_policy_item(&mut self, name: &str, text: &str) {
         if self.policy.add(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
@@ -132,19 +133,20 @@ impl JobDraft {
         self.differences.push(what.into());
     }
 
-    /// Starts each occurrence at most once, whatever its exit code.
+    /// Sets the policies so that each occurrence starts at most once, whatever its exit code.
     pub(crate) fn start_once(&mut self) {
         self.set_policy("delivery", "at-most-once");
         self.set_policy("snooze_max", SINGLE_START_SNOOZE_MAX);
     }
 
-    /// Makes up for the latest missed run, however old it is.
+    /// Sets the policies so that the task catches up on its latest missed run, however old that run is.
     pub(crate) fn catch_up(&mut self) {
         self.set_policy("missed", "latest");
         self.set_policy("grace", MISSED_RUN_GRACE_MAX);
     }
 
-    /// Reports that the other system counts an interval from `event`. The task counts from 1970, so that every import gives the same task.
+    /// Warns that the run times will shift, because the other system counts the job's interval from `event`. The imported task counts it
+    /// from 1970 instead, so that every import gives the same task.
     pub(crate) fn report_moved_interval(&mut self, event: &str) {
         self.has_unknown_times = true;
         self.differences.push(format!(
@@ -152,7 +154,7 @@ impl JobDraft {
         ));
     }
 
-    /// Reports the fields of an object that are not among those that the caller understands.
+    /// Reports each non-empty field of `object` as not imported, unless it is listed in `understood`.
     pub(crate) fn report_other_fields(&mut self, prefix: &str, object: &Value, understood: &[&str]) {
         for (name, value) in object.as_object().into_iter().flatten() {
             let is_empty = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
@@ -162,7 +164,7 @@ impl JobDraft {
         }
     }
 
-    /// Sends a mail to an address when a run fails.
+    /// Makes the task send a mail to `to` when a run fails.
     pub(crate) fn mail_on_failure(&mut self, to: &str) {
         if self.policy.add("notify", &format!("mailto:{to}")).is_err() {
             self.left_out.push(format!("mail to {to:?}"));
@@ -173,12 +175,12 @@ impl JobDraft {
         self.namespace.as_deref().unwrap_or("default").to_owned()
     }
 
-    /// Returns a job that the other system rejects.
+    /// Finishes the draft as a job that is not imported, and records that the job is invalid even in the scheduler that it comes from.
     pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> Job {
         Job { is_invalid: true, ..self.into_skipped_job(why) }
     }
 
-    /// Returns a job that has no task.
+    /// Finishes the draft as a job that is not imported, for the reason `why`.
     pub(crate) fn into_skipped_job(self, why: impl Into<String>) -> Job {
         Job {
             namespace: self.namespace(),
@@ -191,7 +193,7 @@ impl JobDraft {
         }
     }
 
-    /// Returns the job with its task.
+    /// Builds and validates the task, and returns the finished job.
     pub(crate) fn finish(
         mut self,
         system: &str,
@@ -254,7 +256,8 @@ impl JobDraft {
         };
         let validate =
             |task: &TaskSpec| validate_task_spec(task, &Policy::default()).and_then(|_| check_declarations(task));
-        // `123` cannot be the name of a task, but `123.timer` can. The timer of a user must keep that user in its name.
+        // If the task is invalid, retry with the full unit name: `123` is not a valid task name, but `123.timer` is. Do not do this for a
+        // user's timer, because its name must keep the suffix `~USER`.
         if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin)
             && !self.name.contains('~')
         {
@@ -281,7 +284,7 @@ impl JobDraft {
     }
 }
 
-/// Returns a short hash of a string, for the end of a name.
+/// Returns a short hash of a string, for use as a suffix in a task name.
 pub(crate) fn short_hash(text: &str) -> String {
     let hash = sched_core::hash::stable_hash(text.as_bytes());
     format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
@@ -298,8 +301,8 @@ impl Job {
     }
 }
 
-/// Resolves jobs with the same name: equal jobs share a task, and different jobs are all skipped. Numbering them by order or path could
-/// give one job the task of another, with its pause and history.
+/// Resolves name conflicts. Identical jobs with the same name share one task. If jobs with the same name differ, they are all skipped. They
+/// are not numbered by order or path, because a later import could then give a job another job's task, including its pause and history.
 pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
     let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
     for (index, job) in jobs.iter().enumerate().filter(|(_, job)| job.task.is_some()) {
@@ -325,7 +328,8 @@ pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job>
     }
     for job in &mut jobs {
         let Some(task) = &job.task else { continue };
-        // cronie's random `~` became `H`, a hash of the task's name, so compute the preview again with that name.
+        // Compute the preview again with the task's name. cronie's random `~` was translated to `H`, whose value depends on a hash of that
+        // name.
         if matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains('H'))
             && let Ok(recurrence) = Recurrence::compile(&task.schedule, &job.name, context.zones)
             && let Ok(words) = explain(&task.schedule, &job.name, context.zones)

@@ -1,7 +1,7 @@
 //! Imports Quartz jobs and triggers, from the files that its `XMLSchedulingDataProcessorPlugin` reads.
 //!
-//! A job is a Java class, which the scheduler cannot start. Its task goes to a queue with the name of the class, which the user's own
-//! worker must serve.
+//! A job is a Java class, which the scheduler cannot start. The imported task therefore goes to a queue that is named after the class. The
+//! user's own worker must serve that queue.
 
 use crate::clock::from_jiff;
 use crate::dialects::Dialect;
@@ -15,23 +15,23 @@ use sched_core::workers::session::NODE_QUEUE;
 use sched_proto::action::{Action, WorkerAction};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Elements of a job that are carried over. A task without a schedule stays, so it is always durable.
+/// XML elements of a job that the importer handles. `durability` needs no conversion, because a task is always kept, even without a
+/// schedule.
 const JOB_ELEMENTS: [&str; 6] = ["name", "group", "description", "job-class", "job-data-map", "durability"];
-/// Elements that are carried over for every kind of trigger.
+/// XML elements that the importer handles in every kind of trigger.
 const TRIGGER_ELEMENTS: [&str; 8] =
     ["name", "group", "description", "job-name", "job-group", "start-time", "end-time", "misfire-instruction"];
-/// The kinds of trigger, with their own elements.
+/// The kinds of trigger, each with the XML elements that are specific to it.
 const TRIGGER_KINDS: [(&str, &[&str]); 3] = [
     ("cron", &["cron-expression", "time-zone"]),
     ("simple", &["repeat-count", "repeat-interval"]),
     ("calendar-interval", &["repeat-interval", "repeat-interval-unit"]),
 ];
 
-/// Reads the jobs of files in XML.
+/// Imports Quartz jobs from XML files.
 ///
 /// # Errors
-///
-/// When a file is not XML of this format.
+/// Fails if a file is not valid XML.
 pub fn import_quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut documents = Vec::new();
     for file in files {
@@ -42,7 +42,7 @@ pub fn import_quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, 
         let nodes = documents.iter().flat_map(|(file, document)| document.descendants().map(move |node| (*file, node)));
         nodes.filter(move |(_, node)| node.tag_name().name() == name)
     };
-    // A trigger may be in another file than its job.
+    // Collect the triggers from all files first, because a trigger and its job may be in different files.
     let mut triggers = BTreeMap::<String, Vec<(&File, Node<'_, '_>)>>::new();
     for (file, trigger) in of("trigger") {
         for node in trigger.children().filter(Node::is_element) {
@@ -70,13 +70,13 @@ pub fn import_quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, 
     Ok(check_names(jobs, context))
 }
 
-/// Returns the text of a child, without blanks around it.
+/// Returns the trimmed text of the child element `name`.
 fn child_text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     let child = node.children().find(|child| child.tag_name().name() == name)?;
     child.text().map(str::trim).filter(|text| !text.is_empty())
 }
 
-/// Returns the name of the job that a node names, with its group unless that is the default.
+/// Returns the name of the job that an XML element defines or refers to. The result is `GROUP.NAME`, or just `NAME` for the default group.
 fn job_name(node: Node<'_, '_>, prefix: &str) -> String {
     let name = child_text(node, &format!("{prefix}name")).unwrap_or_default();
     match child_text(node, &format!("{prefix}group")) {
@@ -85,7 +85,8 @@ fn job_name(node: Node<'_, '_>, prefix: &str) -> String {
     }
 }
 
-/// Reports the attributes of an element, and its children that are not understood or are repeated.
+/// Reports the parts of an XML element that are not imported: its attributes, and child elements that are repeated or not listed in
+/// `understood`.
 fn report_other_elements(node: Node<'_, '_>, understood: &[&str], draft: &mut JobDraft) {
     let parent = node.tag_name().name();
     let attributes = node.attributes().filter(|_| node != node.document().root_element());
@@ -104,7 +105,7 @@ fn report_other_elements(node: Node<'_, '_>, understood: &[&str], draft: &mut Jo
     }
 }
 
-/// Returns the data of a job, to which a single trigger adds its own.
+/// Merges the `job-data-map` entries of `nodes`. The caller passes the job, and also its trigger if the job has exactly one.
 fn read_data(nodes: &[Node<'_, '_>], draft: &mut JobDraft) -> serde_json::Map<String, serde_json::Value> {
     let mut data = serde_json::Map::new();
     for map in nodes.iter().flat_map(Node::children).filter(|child| child.tag_name().name() == "job-data-map") {
@@ -237,7 +238,7 @@ fn translate_trigger(
     Ok(non_cron_translation(Schedule::Every { every_ms, anchor: start.unwrap_or(Timestamp::EPOCH) }))
 }
 
-/// Reads a time with an offset, or a local one.
+/// Parses a time with a UTC offset, or a local time in the context's zone.
 fn parse_instant(text: &str, context: &Context<'_>) -> Result<Timestamp, TranslationError> {
     let local = || context.zones.zone(context.zone)?.to_timestamp(text.parse().ok()?).ok().map(from_jiff);
     text.parse().ok().or_else(local).ok_or_else(|| TranslationError::Refused(format!("{text:?} is not a time")))

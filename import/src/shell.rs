@@ -1,22 +1,22 @@
 //! Inspects shell commands, to name their tasks and to warn of misleading exit codes.
 //!
-//! Cron ignores exit codes, while a run fails or succeeds by them. The parser is approximate, because it never changes the command that
-//! runs.
+//! Cron ignores exit codes, but in this scheduler the exit code decides whether a run fails. An approximate parser is good enough, because
+//! its result never changes the command that runs.
 
 use std::collections::BTreeSet;
 
-/// Words of a command in the name of its task: enough for `php artisan queue:restart`.
+/// Maximum number of words from a command that go into the task's name. Three is enough for `php artisan queue:restart`.
 const NAME_WORDS_MAX: usize = 3;
 /// Maximum length of each word in the name of a task.
 const NAME_WORD_CHARS_MAX: usize = 24;
 
-/// Programs that answer a question by their exit code, and print nothing for a no.
+/// Programs that test a condition. If the condition is false, they exit with an error code and print nothing.
 const PROBES: [&str; 4] = ["grep", "mountpoint", "pgrep", "pidof"];
 
-/// Programs whose output is part of many commands, and that do not fail.
+/// Programs that are common inside `$(…)` and are assumed never to fail.
 const INFALLIBLE_PROGRAMS: [&str; 2] = ["date", "hostname"];
 
-/// Programs that start another one and report its failure in their own way, with what that means for a run.
+/// Wrapper programs that start a job and report its failure in their own way. Each group has a warning that explains the effect on a run.
 const WRAPPERS: [(&[&str], &str); 4] = [
     (&["run-one"], "ends with 1 while its job still runs, and here that run fails; use overlap: skip instead"),
     (
@@ -30,7 +30,7 @@ const WRAPPERS: [(&[&str], &str); 4] = [
     (&["chronic"], "hides the output of successful runs, which a task would keep; it passes on the exit code"),
 ];
 
-/// Writes a string so that a shell leaves it as it is.
+/// Quotes a string so that a shell reads it literally.
 pub(crate) fn quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:@%+,".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
@@ -49,11 +49,11 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-/// Returns a difference for each wrapper that these strings name, wherever it stands.
+/// Returns a warning for each program from `WRAPPERS` that appears anywhere in these strings.
 pub(crate) fn wrapper_differences<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     let words = texts.flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)));
     let differences = words.filter_map(|word| {
-        // Strip the dash that remains of `${WRAPPER:-cronic}`.
+        // Strip a leading dash, because splitting `${WRAPPER:-cronic}` leaves the word `-cronic`.
         let program = base_name(word.strip_prefix('-').unwrap_or(word));
         let (_, what) = WRAPPERS.iter().find(|(names, _)| names.contains(&program))?;
         Some(format!("{program} {what}"))
@@ -61,19 +61,19 @@ pub(crate) fn wrapper_differences<'a>(texts: impl Iterator<Item = &'a String>) -
     differences.collect()
 }
 
-/// A simple command of a line.
+/// One simple command in a shell line, delimited by operators such as `&&`, `|` or `;`.
 #[derive(Default)]
 struct Step {
-    /// Program and arguments, without keywords and variables before them.
+    /// The program and its arguments, without leading shell keywords and variable assignments.
     words: Vec<String>,
-    /// The operator after it, such as `&&`.
+    /// The operator that follows the command, such as `&&`.
     operator: String,
-    /// Whether `!` stands before it.
+    /// Whether the command is negated with `!`.
     is_negated: bool,
 }
 
 impl Step {
-    /// Whether the step's program is one of these, in any folder.
+    /// Whether the step runs one of `programs`. Only the file name is compared, not the folder.
     fn runs(&self, programs: &[&str]) -> bool {
         self.words.first().is_some_and(|word| programs.contains(&base_name(word)))
     }
@@ -82,10 +82,10 @@ impl Step {
         self.runs(&["test", "[", "[[", "command", "which", "type"])
     }
 
-    /// Whether it fails without a message if another process holds its lock.
+    /// Whether the step calls `flock` with options that make it fail silently if another process holds the lock.
     fn fails_if_locked(&self) -> bool {
         let from_flock = self.words.iter().skip_while(|word| base_name(word) != "flock");
-        // The value of an option is a number.
+        // Count numbers as options too, because they are option values, as in `-w 5`.
         let is_option = |word: &&String| word.starts_with(|c: char| c == '-' || c.is_ascii_digit());
         let options: Vec<&String> = from_flock.skip(1).take_while(is_option).collect();
         let has = |letter: char, long: &str| {
@@ -103,7 +103,7 @@ impl Step {
         let programs = [("setsid", 'f'), ("screen", 'd'), ("tmux", 'd')];
         let found = programs.into_iter().find(|(program, letter)| {
             let from_program = self.words.iter().skip_while(|word| base_name(word) != *program);
-            // Options after the job of `setsid` belong to that job.
+            // For `setsid`, stop at the first word that is not an option. Later options belong to the command that `setsid` starts.
             let mut options = from_program.skip(1).take_while(|word| *program != "setsid" || word.starts_with('-'));
             options.any(|word| {
                 word == "--fork" || (word.starts_with('-') && !word.starts_with("--") && word.contains(*letter))
@@ -112,7 +112,7 @@ impl Step {
         found.map(|(program, _)| program)
     }
 
-    /// Returns the script that it hands to another shell, as in `bash -lc SCRIPT`.
+    /// Returns the script that this step passes to another shell, as in `bash -lc SCRIPT`.
     fn inner_script(&self) -> Option<&str> {
         let starts_shell = |word: &String| is_shell(word) || matches!(base_name(word), "su" | "runuser" | "flock");
         let is_flag = |word: &String| word.starts_with('-') && !word.starts_with("--") && word.ends_with('c');
@@ -120,7 +120,7 @@ impl Step {
         from_shell.skip_while(|word| !is_flag(word)).nth(1).map(String::as_str)
     }
 
-    /// Whether it does the work of a job, and does not only prepare it.
+    /// Whether this step does the job's real work, as opposed to a test or a preparation such as `cd`.
     fn is_work(&self) -> bool {
         let prepares = ["cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask"];
         // A word that starts with `sleep ` is a delay, as in `perl -e 'sleep 9'`.
@@ -130,7 +130,8 @@ impl Step {
     }
 }
 
-/// Splits a line at its operators. This is enough for names and warnings: nothing that runs depends on it.
+/// Splits a shell line into steps at its operators. The parsing is approximate, because the result is used only for task names and
+/// warnings.
 fn split_steps(line: &str) -> Vec<Step> {
     let keywords = ["if", "then", "elif", "else", "while", "do", "!", "{", "}"];
     let (mut steps, mut step, mut word, mut quote) = (Vec::new(), Step::default(), String::new(), None);
@@ -171,7 +172,8 @@ fn split_steps(line: &str) -> Vec<Step> {
     steps
 }
 
-/// Returns how the exit code of a line can mislead. That matters for crons, which ignore it and mail the output.
+/// Returns warnings about cases in which a command line's exit code does not reflect whether the job succeeded. Cron jobs can have this
+/// flaw unnoticed, because cron ignores exit codes and mails the output instead.
 pub(crate) fn exit_code_differences(line: &str) -> Vec<String> {
     let steps = split_steps(line);
     let scripts = steps.iter().filter_map(Step::inner_script);
@@ -186,7 +188,7 @@ pub(crate) fn exit_code_differences(line: &str) -> Vec<String> {
     found
 }
 
-/// Returns how the exit code of one script can mislead, without the scripts that it passes to other shells.
+/// Returns the warnings about misleading exit codes for one script. It does not look into nested scripts, such as the argument of `sh -c`.
 fn script_differences(line: &str) -> Vec<String> {
     let steps = split_steps(line);
     let first_work = steps.iter().position(Step::is_work).unwrap_or(steps.len());
@@ -230,9 +232,9 @@ fn script_differences(line: &str) -> Vec<String> {
     found
 }
 
-/// Whether a line uses the output of a command that can fail.
+/// Whether a line has a command substitution (`$(…)` or backquotes) whose command can fail.
 fn has_fallible_substitution(line: &str) -> bool {
-    // `$((` begins arithmetic.
+    // Skip `$((`, because it starts an arithmetic expression and not a command.
     let in_parentheses = line.split("$(").skip(1).filter(|rest| !rest.starts_with('('));
     let mut commands = in_parentheses.chain(line.split('`').skip(1).step_by(2));
     commands.any(|command| {
@@ -241,8 +243,8 @@ fn has_fallible_substitution(line: &str) -> bool {
     })
 }
 
-/// Returns the words that say what a command is about: its program and first arguments. Commands that only prepare do not count, nor do
-/// programs that start another one, options, numbers and redirections.
+/// Builds a task name from a command's program and first arguments. It ignores preparations such as `cd`, wrappers such as `nice`, options,
+/// numbers and redirections.
 pub(crate) fn name_from_command(command: &str) -> String {
     let step = split_steps(command).into_iter().find(Step::is_work).unwrap_or_default();
     let words = step.words.iter().flat_map(|word| word.split_whitespace());

@@ -1,6 +1,6 @@
-//! Timers of systemd, and the services that they start.
+//! Imports systemd timers and the services that they start.
 //!
-//! A setting is understood if this code reads it. [`Unit`] remembers which lines were read, and all others are reported.
+//! [`Unit`] tracks which lines of a unit file this code has read. Every line that was never read is reported as not imported.
 
 mod command;
 mod service;
@@ -17,17 +17,18 @@ use sched_proto::action::Action;
 pub use unit::{Manager, is_unit_link, is_unit_subfolder};
 use unit::{Unit, Units, parse_time_span};
 
-/// The default of `AccuracySec`. Larger values are reported, because such a timer can start much later than its task.
+/// systemd's default for `AccuracySec`. A larger value causes a warning, because systemd may then start the job much later than the
+/// imported task would start.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
-/// Settings that start a timer. An empty one removes all that are above it.
+/// Settings that define when a timer fires. Assigning an empty value to any of them clears all earlier triggers.
 const TRIGGERS: [&str; 6] =
     ["OnCalendar", "OnActiveSec", "OnBootSec", "OnStartupSec", "OnUnitActiveSec", "OnUnitInactiveSec"];
 
-/// Reads the timers among unit files, with their drop-ins. Links in folders such as `timers.target.wants` name the timers that are enabled;
-/// without such folders, all are. An empty file masks a unit.
+/// Imports the timers among the unit files, with their drop-ins. A timer is enabled if a folder such as `timers.target.wants` links to it.
+/// If the input has no such folder, all timers count as enabled. An empty file masks a unit.
 ///
 /// # Errors
-/// Neither the path of a file nor the operator says whose it is.
+/// Fails if neither a file's path nor the operator's flags say which user the unit belongs to.
 pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for units in Units::by_manager(files)? {
@@ -40,7 +41,7 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
             let stem = name.trim_end_matches(".timer");
             let mut draft = JobDraft {
                 source: path.to_owned(),
-                // The suffix `~USER` keeps users from replacing each other's tasks: no unit name contains a tilde.
+                // Add the suffix `~USER`. No unit name contains a tilde, so a user cannot choose a name that replaces another user's task.
                 name: match units.manager {
                     Manager::User(Some(user)) => format!("{stem}~{user}"),
                     _ => stem.to_owned(),
@@ -110,8 +111,8 @@ fn convert_timer(
 }
 
 fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft) {
-    // A timer that elapses while its service is active starts it again when it has ended. With systemd 252, a service of 7 s that is due
-    // every 5 s starts every 7 s.
+    // If a calendar timer fires while its service is running, systemd starts the service again as soon as it ends, like `queue-one`. For
+    // example, with systemd 252, a service that takes 7 s and is due every 5 s starts every 7 s.
     let is_deferred = timer.flag("Timer", "DeferReactivation") || !has_calendar;
     draft.set_policy("overlap", if is_deferred { "skip" } else { "queue-one" });
     draft.start_once();
@@ -131,7 +132,8 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft
     }
 }
 
-/// Returns the calendars of a timer, or else one of its intervals. Other triggers are left out.
+/// Translates a timer's `OnCalendar` settings into a schedule. If the timer has no such setting, its first `OnUnitActiveSec` or
+/// `OnUnitInactiveSec` is used. All other triggers are reported as not imported.
 fn translate_triggers(
     triggers: &[(&str, &str)],
     calendars: &[&str],
@@ -162,7 +164,8 @@ fn translate_triggers(
     parts.and_then(|parts| Expression::new(parts, context)).map_err(|problem| problem.to_string())
 }
 
-/// Skips the timers that are taken over. They stay enabled, and a second task would double their starts.
+/// Skips timers that an earlier import has already replaced with a task. Such a timer still looks enabled, and importing it as a second
+/// task would run its job twice.
 pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
     let drop_ins = files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none());
     let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();

@@ -1,7 +1,8 @@
 //! The only code that reads the system clock.
 //!
 //! Leader time is the wall clock at the start of the term plus the time elapsed on `CLOCK_BOOTTIME`. So a jump of the wall clock during a
-//! term has no effect, and suspended time counts. Outside a term, and without another voter to compare with, leader time is the wall clock.
+//! term has no effect, and time keeps advancing while the machine is suspended. If this node is not the leader, or has no other voter to
+//! compare clocks with, leader time is simply the wall clock.
 
 use sched_core::Timestamp;
 pub use sched_supervisor::time_since_boot;
@@ -12,7 +13,8 @@ use tokio::sync::watch;
 /// Value of [`Clock::offset_ns`] while the clock follows the wall clock.
 const FOLLOW_WALL_CLOCK: i64 = i64::MIN;
 
-/// Maximum correction of leader time, in parts per million of the elapsed time, so that runs keep their order and distance.
+/// Maximum rate at which leader time is corrected, in parts per million of elapsed time. Slow correction preserves the order and spacing of
+/// runs.
 const SLEW_PPM_MAX: i64 = 500;
 
 /// Leader time. Each read is one atomic load and one system call through the vDSO.
@@ -21,7 +23,7 @@ pub struct Clock {
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
     /// Nanoseconds to add to the time since boot, or [`FOLLOW_WALL_CLOCK`].
     offset_ns: AtomicI64,
-    /// Whether a majority's clocks confirm leader time. Only then do log entries carry it.
+    /// Whether the clocks of a majority of nodes agree with leader time. Log entries carry leader time only while this is true.
     confirmed: watch::Sender<bool>,
 }
 
@@ -55,23 +57,23 @@ impl Clock {
         i64::try_from(self.since_boot().as_nanos()).unwrap_or(i64::MAX)
     }
 
-    /// Returns the value of `offset_ns` with which leader time continues from the wall clock time `now`.
+    /// Returns the value that `offset_ns` needs, so that leader time equals the wall clock time `now` at this moment.
     fn offset_from(&self, now: Timestamp) -> i64 {
         now.as_millis().saturating_mul(1_000_000).saturating_sub(self.boot_ns())
     }
 
-    /// Returns the time stamp for a log entry: leader time while a majority's clocks confirm it. Otherwise the state's time stands still,
-    /// so that a leader with a wrong clock cannot move it.
+    /// Returns the timestamp for a new log entry. This is leader time if the clocks of a majority of nodes agree with it. Otherwise it is
+    /// `Timestamp::MIN`, so that a leader with a wrong clock cannot advance the state machine's time.
     pub fn entry_timestamp(&self) -> Timestamp {
         if *self.confirmed.borrow() { self.now() } else { Timestamp::MIN }
     }
 
-    /// Sets whether a majority's clocks confirm leader time.
+    /// Records whether the clocks of a majority of nodes agree with leader time.
     pub fn set_confirmed(&self, confirmed: bool) {
         self.confirmed.send_replace(confirmed);
     }
 
-    /// Returns a receiver for whether a majority's clocks confirm leader time.
+    /// Returns a watch receiver that is true while the clocks of a majority of nodes agree with leader time.
     pub fn watch_confirmed(&self) -> watch::Receiver<bool> {
         self.confirmed.subscribe()
     }
@@ -84,18 +86,18 @@ impl Clock {
         }
     }
 
-    /// Follows the wall clock from now on, even during a term.
+    /// Makes this clock return the wall clock time from now on, even while this node is the leader.
     pub fn follow_wall_clock(&self) {
         self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);
     }
 
-    /// Ends [`follow_wall_clock`](Self::follow_wall_clock) during a term. Leader time continues from the current wall clock.
+    /// Undoes [`follow_wall_clock`](Self::follow_wall_clock) during a term. Leader time continues from the current wall clock.
     pub fn detach_from_wall_clock(&self) {
         let offset = self.offset_from((self.wall)());
         let _ = self.offset_ns.compare_exchange(FOLLOW_WALL_CLOCK, offset, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Starts a term and returns its start time. Leader time is now this wall clock time plus the elapsed time.
+    /// Starts a leader term and returns the current wall clock time. From now on, leader time is this start time plus the elapsed time.
     pub fn begin_term(&self) -> Timestamp {
         self.set_confirmed(false);
         let now = (self.wall)();
@@ -109,12 +111,13 @@ impl Clock {
         self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);
     }
 
-    /// Moves leader time by up to `ahead_ms`, limited by the slew rate for `elapsed`. Has no effect outside a term.
+    /// Corrects leader time by up to `ahead_ms`. The correction is capped at `SLEW_PPM_MAX` parts per million of `elapsed`. Has no effect
+    /// outside a leader term.
     pub fn slew(&self, ahead_ms: i64, elapsed: Duration) {
         let elapsed_us = i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX);
         let most_ns = elapsed_us.saturating_mul(SLEW_PPM_MAX) / 1_000;
         let step = ahead_ms.saturating_mul(1_000_000).clamp(-most_ns, most_ns);
-        // If a term ends or begins meanwhile, the exchange fails, as it should.
+        // Use compare-and-exchange, so that the correction is dropped if a term ends or begins concurrently.
         let offset = self.offset_ns.load(Ordering::Relaxed);
         if offset != FOLLOW_WALL_CLOCK {
             let _ = self.offset_ns.compare_exchange(

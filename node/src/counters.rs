@@ -1,4 +1,4 @@
-//! Counters of a node, for its metrics. They are updated here, never in `apply`: a replay would count twice.
+//! Counters of a node, for its metrics. They are never updated in `apply`, because replaying the log would count events twice.
 //!
 //! Each counter is an atomic number that starts at 0 with the process. Figures that must survive a restart are in the tables instead.
 
@@ -10,7 +10,7 @@ use sched_core::history::minute::{LATENESS_BOUNDS_MS, LATENESS_BUCKETS, lateness
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A counter that only grows. It starts at 0 with the process.
+/// A counter that only increases. It is 0 when the process starts.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -40,13 +40,13 @@ impl LatenessHistogram {
         self.sum_ms.fetch_add(late_ms, Ordering::Relaxed);
     }
 
-    /// Returns the upper bound and the number of runs of each bucket. The last bucket has no bound.
+    /// Returns each bucket's upper bound and run count. The last bucket has no upper bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
         let bounds = LATENESS_BOUNDS_MS.iter().copied().map(Some).chain([None]);
         bounds.zip(self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)))
     }
 
-    /// Returns what was recorded until now, as a metric.
+    /// Returns the histogram's current values for export as a metric.
     fn snapshot(&self) -> HistogramSnapshot {
         let seconds = |bound: Option<u64>| bound.map_or(f64::INFINITY, ms_to_seconds);
         HistogramSnapshot {
@@ -57,7 +57,7 @@ impl LatenessHistogram {
 }
 
 fn ms_to_seconds(ms: u64) -> f64 {
-    // Exact below 285,000 years.
+    // The cast to `f64` is exact for durations below 285,000 years.
     ms as f64 / 1000.0
 }
 
@@ -65,7 +65,7 @@ fn ms_to_seconds(ms: u64) -> f64 {
 #[derive(Debug)]
 struct HistogramSnapshot {
     sum_s: f64,
-    /// Upper bound and number of each bucket, not cumulative.
+    /// Each bucket's upper bound and count. The counts are not cumulative.
     buckets: Vec<(f64, u64)>,
 }
 
@@ -92,7 +92,7 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// Adds everything that was counted until now to a page of metrics.
+            /// Registers the current value of every counter in the metrics registry `page`.
             pub(crate) fn register(&self, page: &mut Registry) {
                 $(page.register($name, $help, ConstCounter::new(self.$counter.get()));)*
                 let help = "Time from a run's scheduled time until it was sent to a worker";

@@ -14,7 +14,7 @@
 //! - `backup` copies of the state, and [`restore`] new clusters from them
 //! - [`stateful_set`] a node as a pod of Kubernetes
 #![forbid(unsafe_code)]
-// These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
+// The print macros are forbidden because they panic if writing fails. A daemon must survive a closed terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that fails should say where"))]
 

@@ -1,6 +1,6 @@
 //! `schednode`: parses the command line, then starts and stops the node.
 #![forbid(unsafe_code)]
-// These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
+// The print macros are forbidden because they panic if writing fails. A daemon must survive a closed terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -19,20 +19,22 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::runtime::Runtime;
 
-/// Used by RocksDB too. The system allocator takes an eighth of a busy node's processor time, and holds more memory.
+/// The node and RocksDB allocate with jemalloc, because the system allocator takes an eighth of a busy node's CPU time and uses more
+/// memory.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const NAME: &str = "schednode";
-/// Exit code of a node that its cluster has removed or refused. Restarting it on the same folder is useless, and systemd is configured not to.
+/// Exit code of a node that the cluster has removed or rejected. systemd is configured not to restart the node after this code, because a
+/// restart with the same data folder is useless.
 const EXIT_REMOVED: u8 = 78;
 const REMOVED_ADVICE: &str =
     "this node was removed from the cluster; to add it again, empty its data folder and use --join";
-/// Default data folder of `dev`.
+/// Default data folder of `schednode dev`.
 const DEV_FOLDER: &str = "sched-dev";
-/// Default log filter of `dev`, which keeps its advice on the screen.
+/// Default log filter of `schednode dev`. It lets few lines through, so that the usage hints do not scroll off the screen.
 const DEV_LOG_FILTER: &str = "warn,openraft=error,sched_storage::rocks=error";
-/// Number of ports that `dev` tries.
+/// Number of ports that `schednode dev` tries in its search for a free port.
 const DEV_PORT_TRIES: u16 = 100;
 
 /// The daemon of sched: a replicated task scheduler.
@@ -54,7 +56,7 @@ enum Command {
     #[command(after_help = "Example:\n  schednode dev\n\n\
         Its data is in ./sched-dev unless --data-dir says otherwise; delete the folder to start afresh.")]
     Dev(SettingsArgs),
-    /// Sets up this machine as a member of a new cluster: starts the services of node and worker, and logs root in.
+    /// Sets up this machine as a member of a new cluster: starts the node and worker services, and logs the root user in to the cluster.
     #[command(
         after_help = "Examples:\n  sudo schednode setup\n  sudo schednode setup --members a,b,c --allow-users root,postgres\n\n\
         The second one prints the command for b and c."
@@ -83,11 +85,11 @@ enum Command {
         #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
         data_dir: PathBuf,
     },
-    /// Makes a new cluster from a backup, in an empty data folder. It starts shut down, so that nothing runs twice while the old one lives.
+    /// Makes a new cluster from a backup, in an empty data folder. Scheduling is shut down at first, so that no task runs in both clusters.
     #[command(after_help = "Example:\n  schedcli cluster backup sched.backup\n  \
         schednode restore sched.backup --data-dir /var/lib/sched\n  schednode run --data-dir /var/lib/sched …\n  schedcli start")]
     Restore {
-        /// The backup: a file, s3://BUCKET/FILE, or s3://BUCKET/FOLDER for the newest one there.
+        /// The backup: a file, s3://BUCKET/FILE, or s3://BUCKET/FOLDER for the newest backup in that folder.
         #[arg(value_name = "FILE")]
         file: PathBuf,
         /// The data folder.
@@ -96,7 +98,7 @@ enum Command {
         /// File with the passphrase, if the cluster key in the backup is encrypted.
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
-        /// Revokes all tokens in the backup. Otherwise, those that were revoked after it are valid again.
+        /// Revokes all tokens in the backup. Otherwise, tokens that were revoked after the backup become valid again.
         #[arg(long)]
         revoke_tokens: bool,
     },
@@ -217,12 +219,12 @@ fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
     Ok(config)
 }
 
-/// Restricts access to the file that gets the output, if it is one. Nodes refuse a key that others can read.
+/// If stdout is redirected to a file, makes that file private to its owner, because nodes reject a key file that other users can read.
 fn keep_output_private() {
     let out = std::io::stdout();
     let kind = rustix::fs::fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
     if kind == Ok(FileType::RegularFile) {
-        // It can belong to another user, who must then restrict it.
+        // Ignore a failure: the file may belong to another user, who must then restrict its permissions.
         let _ = rustix::fs::fchmod(&out, Mode::RUSR | Mode::WUSR);
     }
 }
@@ -295,8 +297,8 @@ fn prepare_dev_cluster(mut settings: Settings) -> Result<(Config, Listeners), Fa
     Ok((config, listeners))
 }
 
-/// Returns the loopback address with the first free port from `first` on. The node binds it again, and reports an error if it was taken
-/// meanwhile.
+/// Returns a loopback address with the lowest free port, starting at `first`. The port is not reserved: if another process takes it before
+/// the node binds it, the node reports an error.
 fn free_address(first: u16) -> String {
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
     let port = (first..first + DEV_PORT_TRIES).find(is_free).unwrap_or(first);
@@ -319,7 +321,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
         }
         let node = tokio::select! {
             started = Node::start(config, listeners) => started?,
-            // A node can wait for the cluster key.
+            // Handle stop signals during startup too, because the node may have to wait for the cluster key.
             _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
         };
         print_banner(&node, dev);
@@ -329,7 +331,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
             name = signals.wait_for_stop() => {
                 ends_runs = dev && name == SIGINT_NAME;
                 if name == SIGHUP_NAME {
-                    // No user waits at the terminal for the node to end.
+                    // Let the current runs finish. SIGHUP means that the terminal was closed, so no user is waiting for the node to exit.
                     tokio::select! {
                         () = node.drain_worker() => {}
                         _ = signals.wait_for_stop() => {}
@@ -379,7 +381,8 @@ fn print_banner(node: &Node, dev: bool) {
     }
 }
 
-/// Returns the variable with which `schedcli` finds the cluster key. On a cluster of this machine it finds the user's key.
+/// Returns an environment variable assignment that tells `schedcli` where the cluster key is. The string is empty for a local cluster
+/// without a configured key file, because `schedcli` then finds the user's key by itself.
 fn credentials_env_prefix(config: &Config) -> String {
     if config.is_local() && config.cluster_key_file.as_os_str().is_empty() {
         String::new()

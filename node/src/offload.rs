@@ -6,10 +6,10 @@ use crate::status;
 use sched_proto::v1::FailureKind;
 use tonic::Status;
 
-/// Runs long computations or large reads as [`sched_storage::offload`] does.
+/// Runs a long computation or a large read off the async threads, using [`sched_storage::offload`].
 ///
 /// # Errors
-/// The work panicked. This is a bug; the work is not repeated.
+/// Fails if `work` panics. A panic is a bug, and the work is not retried.
 pub(crate) async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     sched_storage::offload(work).await.map_err(|e| {
         tracing::error!(error = %e, "offloaded work panicked");

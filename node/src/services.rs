@@ -1,6 +1,7 @@
 //! The services of a node: the client API and the leader's duties, on top of a replica.
 //!
-//! They open no socket and no file, and start no process: their dependencies are passed in. So the simulation runs them as they are.
+//! They open no socket and no file, and start no process: their dependencies are passed in. This lets the simulation tests run the services
+//! unchanged.
 
 use crate::api::{ApiContext, AuthMode, GrpcServices};
 use crate::auth::Authenticator;
@@ -33,8 +34,8 @@ pub struct Services {
 }
 
 impl Services {
-    /// Starts the services. `clock` must also stamp the log entries of the replica. `connect` returns a connection to another node's client
-    /// port, `host:port`, or `None` if the address is invalid.
+    /// Starts the services. `clock` must be the same clock that the replica uses to timestamp log entries. `connect` returns a connection
+    /// to another node's client port, `host:port`, or `None` if the address is invalid.
     pub fn start(
         config: Config,
         replica: Replica,
@@ -43,7 +44,7 @@ impl Services {
         keys: Arc<Keys>,
         connect: impl Fn(&str) -> Option<Channel> + Send + Sync + 'static,
     ) -> Self {
-        // Subscribed first, so that no entry is missing in between.
+        // Subscribe before reading the applied index, so that no log entry is missed between the two steps.
         let changes = replica.subscribe_to_effects();
         let applied = replica.metrics().applied_index;
         let shared = Arc::new(SharedNodeState {
@@ -64,7 +65,7 @@ impl Services {
             holds: OnceLock::new(),
             config,
         });
-        // Ends with the replica.
+        // This task ends by itself when the replica stops.
         tokio::spawn(publish_effects(changes, shared.watchers.clone(), shared.events.clone()));
         let duties_stop = CancellationToken::new();
         let leadership = Arc::new(Leadership::new(Arc::new(Authenticator::new(shared))));
@@ -83,8 +84,8 @@ impl Services {
     }
 }
 
-/// Notifies watchers of changes, and collects events, until the effects end. One task does both, because each task that wakes up for an
-/// entry costs processor time on every node.
+/// Passes the effects of applied log entries to `watchers` and `events`, until the channel closes. A single task serves both, because every
+/// task that wakes up for a log entry costs CPU time on every node.
 async fn publish_effects(mut effects: Receiver<Arc<[LeaderHint]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
     loop {
         match effects.recv().await {

@@ -16,16 +16,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
-/// Parts of the ready list, and of the blocked runs, whose first run is read. There is one for each kind of demands or group, and priority.
+/// Maximum number of runs that `first_waiting_runs` reads from each of two indexes: ready runs and blocked runs. It reads one run for each
+/// combination of priority and worker requirements (for blocked runs, priority and group).
 const FIRST_RUNS_MAX: usize = 2000;
 
-/// Scan limit, far above the number of a cluster's workers or of a worker's slots.
+/// Maximum number of records per scan. It far exceeds the number of workers in a cluster, and the number of slots on a worker.
 const SCANNED_RECORDS_MAX: usize = 1 << 20;
 
-/// Tokens that are described after a restore or a rotation: as many as a person reads.
+/// Maximum number of tokens to list after a restore or a key rotation. A person would not read a longer list.
 const DESCRIBED_TOKENS_MAX: usize = 100;
 
-/// Secrets read at once. Each has up to 32 KiB.
+/// Number of secrets read per page of a scan. A secret takes up to 32 KiB.
 const SECRETS_PER_PAGE: usize = 100;
 
 /// Returns the state's counters and flags.
@@ -49,7 +50,8 @@ pub(crate) fn client_secret(view: &impl View, provider: &str) -> Result<Option<S
     read_record(view, &Key::Secret(Provider::SECRET_NAMESPACE, provider))
 }
 
-/// Describes the newest tokens that can be used, one in each line. A last line counts those that were not read.
+/// Describes the newest usable tokens, one per line. If there are too many tokens, a final line says how many older tokens were not
+/// examined.
 pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = read_counters_and_flags(view)?;
     let (from, to) = keys::AccessToken::all();
@@ -63,7 +65,7 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
             lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
         }
     }
-    // A thief of the key can have added a provider or a rule, too.
+    // List the identity providers too, because someone who stole the cluster key could have added a provider or a sign-on rule.
     for (name, provider) in providers(view)? {
         lines.push(format!("new tokens from sign-ons with {name} ({}): `schedcli sso list`", provider.issuer));
     }
@@ -115,7 +117,7 @@ pub(crate) fn read_run(view: &impl View, id: RunId) -> Result<Option<Run>, Stora
     read_record(view, &Key::Run(id))
 }
 
-/// Returns the newest run of the same task with a lower number that is no child.
+/// Returns the run that precedes `id` in the same task, skipping child runs.
 pub(crate) fn run_before(view: &impl View, mut id: RunId) -> Result<Option<Run>, StorageFault> {
     let (first, _) = Key::task_runs_range(id.task, 0);
     while let Some((key, value)) = view.scan_back(Table::Runs, &first, &Key::Run(id).encode(), 1)?.pop() {
@@ -123,7 +125,7 @@ pub(crate) fn run_before(view: &impl View, mut id: RunId) -> Result<Option<Run>,
         let Some(parent) = run.parent() else {
             return Ok(Some(run));
         };
-        // Passes over all its siblings.
+        // This run is a child, so skip all other children of the same parent as well.
         let children = read_run(view, parent)?.and_then(|parent| parent.children);
         id.number = children.map_or(run.id.number, |children| children.first);
     }
@@ -149,7 +151,7 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, St
     records.into_iter().map(|(key, session)| Ok((keys::Session::parts(&key)?, session))).collect()
 }
 
-/// Returns the oldest ready run of each class of demands and each priority.
+/// Returns the oldest ready run for each combination of priority and demands (what a run requires of a worker).
 pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, StorageFault> {
     let (mut found, mut from) = (Vec::new(), Vec::new());
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
@@ -160,7 +162,7 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
     Ok(found)
 }
 
-/// Returns the first run in each part of the ready list, and of the blocked runs.
+/// Returns the first run from each set of similar ready runs, and from each set of similar blocked runs.
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
     let mut runs = Vec::new();
     for (table, (mut from, to)) in
@@ -177,7 +179,7 @@ pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFa
     Ok(runs)
 }
 
-/// Returns the namespaces and names of all calendars with a source, and the status of their readings.
+/// Returns the namespace, name and fetch status of every calendar that is imported from a source.
 pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, StorageFault> {
     let records = keys::SourceStatus::prefix().records(view, CALENDARS_TOTAL_MAX as usize)?;
     records
@@ -189,13 +191,13 @@ pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, 
         .collect()
 }
 
-/// Returns namespaces with the numbers of their callers' request keys, by name. Reads as many namespaces as may have rules.
+/// Returns how many caller-chosen request keys each namespace has, sorted by namespace. Reads at most `NAMESPACES_MAX` namespaces.
 pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>, StorageFault> {
     let records = keys::KeyCount::prefix().records(view, NAMESPACES_MAX as usize)?;
     Ok(records.into_iter().filter_map(|(key, count)| Some((keys::KeyCount::decode(&key)?.to_owned(), count))).collect())
 }
 
-/// Returns the namespaces that have rules of their own, each with its limit of running runs.
+/// Returns the namespaces that have rules of their own, each with its maximum number of concurrent runs.
 pub(crate) fn running_limits(view: &impl View) -> Result<Vec<(String, Option<u64>)>, StorageFault> {
     let records = keys::Namespace::prefix().records::<Namespace>(view, NAMESPACES_MAX as usize)?;
     Ok(records
@@ -218,7 +220,7 @@ pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<R
     keys::Running::with(session).ids(view, SCANNED_RECORDS_MAX)
 }
 
-/// Returns the run at the end of an index key.
+/// Decodes the run id at the end of an index key.
 pub(crate) fn decode_run_id(key: &[u8]) -> Result<RunId, StorageFault> {
     decode_run(key).ok_or_else(|| StorageFault::Inconsistent("an index key holds no run".into()))
 }

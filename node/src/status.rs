@@ -8,7 +8,7 @@ use sched_proto::v1::{Failure, FailureKind};
 use sched_raft::{ProposeError, RaftError};
 use tonic::Status;
 
-/// The failure of a call. `?` makes one of a rejection, of a failed proposal, and of a status.
+/// Error type of the API handlers. `?` converts a `Rejection`, a `ProposeError` or a `Status` into this type.
 #[derive(Debug)]
 pub(crate) struct ApiError(pub(crate) Status);
 
@@ -52,7 +52,7 @@ pub(crate) fn to_failure(e: &ProposeError) -> Failure {
     }
 }
 
-/// Returns the status for a failure of a kind.
+/// Builds a gRPC status from a failure kind and a message.
 pub(crate) fn failure(kind: FailureKind, text: impl Into<String>) -> Status {
     convert::status_from_failure(&convert::failure(kind, text))
 }
@@ -99,12 +99,12 @@ pub(crate) fn node_stopping() -> Status {
     from_propose_error(&ProposeError::Stopped)
 }
 
-/// Returns the status for a call over a limit.
+/// Returns the gRPC status for a call that is rejected because it exceeds a limit.
 pub(crate) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
     from_reject(&Rejection::overloaded(what, retry_after_ms))
 }
 
-/// Returns the status that sends a client to the leader, whose address may be unknown.
+/// Returns the gRPC status that redirects a client to the leader. `address` is `None` if the leader's address is unknown.
 pub(crate) fn not_leader(address: Option<&str>) -> Status {
     convert::status_from_failure(&convert::not_leader(address))
 }

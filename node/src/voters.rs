@@ -1,6 +1,7 @@
-//! Rules for the set of voters, which operators and the leader's own changes both follow.
+//! Rules for changing the set of voters. They apply both to changes by operators and to automatic changes by the leader.
 //!
-//! They keep a change from costing the quorum or slowing down writes. The functions only check; their callers make the change.
+//! The rules prevent changes that would break the quorum or slow down writes. The functions here only check a change, and their callers
+//! make it.
 
 use sched_core::{NodeId, Rejection};
 use sched_raft::Member;
@@ -10,14 +11,14 @@ use std::time::Duration;
 /// Maximum number of voters. More would slow down every write and hardly add safety.
 pub(crate) const VOTERS_MAX: usize = 5;
 
-/// Maximum lag of a new voter. With more, it would delay every write as soon as its vote counts. This is about one second of entries at
-/// full load.
+/// Maximum number of log entries by which a node may lag when it becomes a voter. A voter that is further behind would delay every write.
+/// The limit equals about one second of entries at full load.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
 /// Timeout for transferring leadership.
 pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks that a member can vote without delaying the others.
+/// Checks that a member is reachable and nearly up to date, so that making it a voter does not delay writes.
 pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
     let node = format!("node {}", member.node.0);
     if member.voter {
@@ -39,7 +40,8 @@ pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects a set of voters without a majority that the leader can reach: the change could commit, but nothing after it.
+/// Checks that the leader can reach a majority of the new voter set `after`. Otherwise the change itself might commit, but no later log
+/// entry could.
 pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Rejection> {
     let invalid = |problem: String| Rejection::invalid("change", problem);
     if after.is_empty() {

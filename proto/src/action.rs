@@ -1,7 +1,7 @@
 //! Actions of tasks: the messages of `task.proto`, their checks, and their encoded form.
 //!
 //! The state machine stores an action as opaque bytes, so it needs no change for a new field. The encoding is canonical, so that equal
-//! actions compare equal. Executing them is left to the worker.
+//! actions compare equal. Executing actions is left to the worker.
 
 pub use crate::v1::action::Kind as Action;
 pub use crate::v1::{
@@ -35,7 +35,7 @@ pub const KUBERNETES_QUEUE: &str = "@kubernetes";
 const SECRETS_MAX: usize = 16;
 
 impl Action {
-    /// Returns the name of the action's kind in API, command line and docs.
+    /// Returns the name that the API, the command line and the docs use for this kind of action.
     pub fn name(&self) -> &'static str {
         match self {
             Action::Command(_) => "command",
@@ -48,10 +48,10 @@ impl Action {
         }
     }
 
-    /// Checks an action and encodes it. Equal actions have equal bytes: absent fields get their defaults.
+    /// Validates and encodes an action. Absent fields get their defaults, so that equivalent actions have the same bytes.
     ///
     /// # Errors
-    /// Names the field of a task document, what is wrong with it, and what is accepted.
+    /// Fails if the action is invalid. The error names the field as in a task document, and says what is wrong and what would be accepted.
     pub fn check_and_encode(mut self) -> Result<EncodedAction, Rejection> {
         match &mut self {
             Action::Command(action) => check_command(action)?,
@@ -65,10 +65,10 @@ impl Action {
         self.encode_unchecked()
     }
 
-    /// Encodes an action that was checked before its parameters were filled in.
+    /// Encodes an action without validating it. Use this for an action that was already validated before its parameters were filled in.
     ///
     /// # Errors
-    /// It is too large.
+    /// Fails if the encoded action is too large.
     pub fn encode_unchecked(self) -> Result<EncodedAction, Rejection> {
         let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
         let (queue, delivery, site) = match &self {
@@ -92,7 +92,7 @@ impl Action {
     /// Decodes an action.
     ///
     /// # Errors
-    /// When the action has a kind or a field that only a newer release knows. Ignoring that part would change what the action does.
+    /// Fails if the action has a kind or a field that only a newer release knows. Ignoring that part would change what the action does.
     pub fn decode(bytes: &[u8]) -> Result<Self, Rejection> {
         let newer = || Rejection::invalid("action", "has a part that only a newer release knows");
         let message = v1::Action::decode(bytes).map_err(|_| newer())?;
@@ -121,13 +121,13 @@ fn collect_secret_names<'a>(
     values.values().chain(input).map(|secret| secret.name.as_str()).collect()
 }
 
-/// Calls `decide` with what an action does, as the rules of a namespace see it:
+/// Summarizes the parts of an action that namespace rules can restrict, and passes the summary to `decide`. Example:
 /// `with_action_summary(&action, |activity| rules.check(namespace, activity))`.
 pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
         Action::Command(action) => decide(ActionSummary::Command { user: action.user.as_deref() }),
         Action::Http(action) => {
-            // Only the parser of the HTTP client knows which address `http://0x7f.1` means.
+            // Use the same URL parser as the HTTP client, so that both agree on the host in an unusual URL such as `http://0x7f.1`.
             let url = Url::parse(&action.url).ok();
             let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
             decide(ActionSummary::Http { host })
@@ -145,7 +145,8 @@ pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary
     }
 }
 
-/// Checks references to secrets. `plain` is the input of an action that has no secret as input.
+/// Checks an action's references to secrets. `plain` is the action's non-secret input (stdin or body), which must be empty if `input` is
+/// set.
 fn check_secret_refs(
     field: &str,
     values: &BTreeMap<String, SecretRef>,
@@ -287,7 +288,7 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     })
 }
 
-/// Checks a regular expression for a response.
+/// Validates a regular expression that an HTTP response is expected to match.
 fn check_expect_pattern(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::EXPECT_REGEX_BYTES_MAX;
     if !(1..=most).contains(&text.len()) {
@@ -298,13 +299,13 @@ fn check_expect_pattern(field: &str, text: &str) -> Result<(), Rejection> {
     compile_pattern(text).map(|_| ()).map_err(|problem| Rejection::invalid(field, problem))
 }
 
-/// Whether a string is a token as HTTP defines it.
+/// Whether a string is a valid header name, which the HTTP specification calls a token.
 fn is_header_name(name: &str) -> bool {
     let is_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     !name.is_empty() && name.len() <= limits::NAME_BYTES_MAX && name.bytes().all(is_token)
 }
 
-/// Returns the default delivery of a request: only a request that can be repeated without harm is tried again.
+/// Returns the default delivery guarantee for an HTTP request: at-least-once if the request is safe to repeat, and otherwise at-most-once.
 fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
     // RFC 9110, 9.2.2 lists the idempotent methods. With an `Idempotency-Key`, the server recognises a repeat of any method.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");

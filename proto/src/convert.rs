@@ -1,8 +1,8 @@
-//! Conversions between the wire and `sched-core`, and the one table from rejections to status codes.
+//! Converts between the wire types and the types in `sched-core`. This is also the only place that maps rejections to status codes.
 //!
 //! [`to_wire`] cannot fail. [`from_wire`] rejects invalid values (an absent schedule, an unknown enumeration value, an instant outside the
 //! years 1 to 9999) with a [`Rejection`] that names the field; the caller checks sizes afterwards, with [`sched_core::task::validate`].
-//! [`worker`] does the same for the stream of a worker, and [`access`] for tokens and all that belongs to them.
+//! [`worker`] converts the messages on a worker's stream, and [`access`] converts tokens and the other access control types.
 
 pub mod access;
 pub mod from_wire;
@@ -21,8 +21,8 @@ use sched_core::Rejection;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-/// Returns the codes under which a kind of rejection travels over gRPC and HTTP, and whether the same call, under the same request key, may
-/// succeed at another node or a little later.
+/// Returns the gRPC code and the HTTP status for a kind of failure, and whether it is retryable. A retryable call may succeed on another
+/// node or a little later, with the same request key.
 fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
     use FailureKind as Kind;
     match kind {
@@ -46,7 +46,7 @@ fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
     }
 }
 
-/// Returns the status code under which a kind of rejection travels.
+/// Returns the gRPC status code for a kind of failure.
 pub fn grpc_code(kind: FailureKind) -> Code {
     classify_failure(kind).0
 }
@@ -61,12 +61,12 @@ pub fn is_retryable(kind: FailureKind) -> bool {
     classify_failure(kind).2
 }
 
-/// Returns a failure with nothing but a kind and a message, which is cut when it is too long for a header.
+/// Builds a `Failure` from just a kind and a message. The message is truncated if it is too long for an HTTP/2 header.
 pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
     Failure { kind: kind.into(), message: truncate_message(message.into()), ..Failure::default() }
 }
 
-/// Returns the failure of a node that is not the leader and does not forward the call.
+/// Builds the `Failure` that a node returns if it is not the leader and does not forward the call.
 pub fn not_leader(leader: Option<&str>) -> Failure {
     let message = match leader {
         Some(address) => format!("this node is not the leader; the leader is at {address}"),
@@ -91,7 +91,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::NotYours { .. } => FailureKind::NotYours,
         Rejection::Unauthenticated { .. } => FailureKind::Unauthenticated,
         Rejection::Denied { .. } => FailureKind::Denied,
-        // The command was not applied. This kind makes the client retry it with the leader of the next term.
+        // The command was definitely not applied. Report `OutcomeUnknown` anyway, because that makes the client retry with the next leader.
         Rejection::WrongTerm { .. } => FailureKind::OutcomeUnknown,
     };
     let mut failure = failure(kind, reject.to_string());
@@ -109,7 +109,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
     failure
 }
 
-/// Returns the status that carries a failure: its code, its message, and the failure itself in a trailer.
+/// Converts a failure to a gRPC status. The status has the failure's code and message, and carries the encoded failure in a trailer.
 pub fn status_from_failure(failure: &Failure) -> Status {
     let mut status = Status::new(grpc_code(failure.kind()), failure.message.clone());
     let encoded = MetadataValue::from_bytes(&failure.encode_to_vec());
@@ -120,12 +120,13 @@ pub fn status_from_failure(failure: &Failure) -> Status {
     status
 }
 
-/// Returns the status of a rejection.
+/// Converts a rejection to a gRPC status.
 pub fn reject_status(refusal: &Rejection) -> Status {
     status_from_failure(&failure_from_reject(refusal))
 }
 
-/// Returns the failure that a status carries; `None` when it comes from elsewhere (a proxy, the transport, another service).
+/// Extracts the `Failure` from a gRPC status. Returns `None` if the status came not from a node but from a proxy, the transport or another
+/// service.
 pub fn failure_from_status(status: &Status) -> Option<Failure> {
     let failure = Failure::decode(status.metadata().get_bin(metadata::FAILURE_TRAILER_KEY)?.to_bytes().ok()?).ok()?;
     let kind = failure.kind();

@@ -1,8 +1,8 @@
 //! The JSON form of replies, which the HTTP API and `schedcli -o json` share.
 //!
-//! The `.proto` files are its description. For each message with the option `(schema)`, `build.rs` lists the properties with their
-//! comments, by the rules in `proto/json.proto`. `Serialize` and `JsonSchema` both walk that list, so OpenAPI cannot differ from what is
-//! written. Derive macros would not do: they cannot add a property that is computed from other fields.
+//! The `.proto` files define this JSON form. For each message with the option `(schema)`, `build.rs` lists the properties with their
+//! comments, by the rules in `proto/json.proto`. `Serialize` and `JsonSchema` both walk that list, so the OpenAPI schema always matches the
+//! JSON output. Derive macros are not used, because they cannot add a property that is computed from other fields.
 //!
 //! Nothing reads this JSON back into a message. Requests are filled field by field, by the routes that accept them.
 

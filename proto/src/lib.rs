@@ -1,4 +1,4 @@
-//! The wire: generated types and services, and their conversions to and from `sched-core`.
+//! The wire protocol: generated types and services, and their conversions to and from `sched-core`.
 //!
 //! The `.proto` files are the only description of each message, for gRPC, JSON and OpenAPI. The state machine has its own types, so that
 //! the API and the stored format can change separately. Handlers are in the node, and retries in the client.
@@ -16,7 +16,7 @@ pub mod rpc;
 mod secret;
 pub mod show;
 
-/// Generated modules, nested like their packages, because they refer to each other that way.
+/// Generated code. The modules are nested like the protobuf packages, because the generated code relies on those relative paths.
 #[allow(missing_docs, clippy::large_enum_variant, reason = "generated; the .proto files carry the documentation")]
 mod sched {
     pub mod v1 {
@@ -49,7 +49,7 @@ impl v1::Param {
 }
 
 impl v1::RequestKey {
-    /// Returns the key for one of several steps of a request.
+    /// Derives a separate request key for one step of a multi-step request.
     #[must_use]
     pub fn for_step(mut self, step: &str) -> Self {
         match &mut self.key {
@@ -64,7 +64,7 @@ impl v1::RequestKey {
 }
 
 impl v1::RunChange {
-    /// Returns the states of the runs that are meant when a caller names no run and no state.
+    /// Returns the run states that this change applies to by default, if the caller specifies neither runs nor states.
     pub fn usual_states(self) -> &'static [v1::RunState] {
         use v1::RunState::{Assigned, Failed, Lost, Pending, Running, Terminated};
         match self {

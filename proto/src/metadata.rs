@@ -1,4 +1,4 @@
-//! Metadata of calls: the leader's address, and marks of forwarded calls.
+//! Metadata of calls: the leader's address, and headers that mark a call as forwarded.
 //!
 //! These values concern the route of a call and not its content, so they travel as gRPC headers instead of in every message.
 
@@ -6,38 +6,39 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// Response metadata: the leader's client address, `host:port`.
 pub const LEADER_ADDRESS_KEY: &str = "sched-leader";
-/// Trailer of a rejection: an encoded `Failure`. `grpc-status-details-bin` is reserved for a `google.rpc.Status`, and gRPC for Go turns a
-/// status with anything else there into `Internal`.
+/// Name of the trailer that carries a rejection's encoded `Failure`. The standard trailer `grpc-status-details-bin` cannot be used, because
+/// it must contain a `google.rpc.Status`. With any other content, gRPC for Go reports `Internal`.
 pub const FAILURE_TRAILER_KEY: &str = "sched-failure-bin";
 /// Request metadata: the node that forwarded the call and its term, `node,term`. Such a call is never forwarded again.
 pub const FORWARDED_FOR: &str = "sched-forwarded-for";
-/// Request metadata of a forwarded call: a number that stands for the client it came from.
+/// Request metadata on a forwarded call: a number that identifies the original client.
 pub const CLIENT_ORIGIN_KEY: &str = "sched-origin";
-/// Request metadata of a forwarded call: the IP address of the client it came from. A call that a node makes itself has none.
+/// Request metadata on a forwarded call: the original client's IP address. It is absent if a node made the call itself.
 pub const CLIENT_ADDRESS_KEY: &str = "sched-address";
-/// Request metadata, whatever its value: a read of runs is served by the node that is asked. It is as fresh as any, but only the leader
-/// knows the progress of running attempts. Callers use it to compare nodes.
+/// Request metadata that makes the receiving node answer a query about runs itself, instead of forwarding it to the leader. The value is
+/// ignored. The reply is just as up to date, but only the leader knows the progress of running attempts. Callers use this to compare nodes.
 pub const LOCAL_READ: &str = "sched-here";
-/// Request metadata, whatever its value: a read is served from the tables of the node that is asked, as they are. The node asks no quorum
-/// whether they are up to date, so there is a reply without one, too.
+/// Request metadata that makes the receiving node answer a read from its own tables, which may be stale. The value is ignored. The node
+/// does not check with a quorum, so it replies even if the cluster has no quorum.
 pub const UNCONFIRMED_READ: &str = "sched-unconfirmed";
-/// Request metadata of a worker's stream, whatever its value: the worker cannot reach the leader, so a follower passes the stream on.
+/// Request metadata that asks a follower to relay a worker's stream to the leader, because the worker cannot reach the leader directly. The
+/// value is ignored.
 pub const WORKER_RELAY_KEY: &str = "sched-relay";
 /// Request metadata: the caller's trace, as W3C's Trace Context defines it.
 pub const TRACEPARENT: &str = "traceparent";
 /// The host name that our clients use for every node, in place of its address. Browsers never use it.
 pub const CLUSTER_HOST: &str = "sched.internal";
-/// Longest address taken from metadata, in bytes: a DNS name and a port.
+/// Maximum length of an address in gRPC metadata, in bytes. It is enough for a DNS name and a port.
 const ADDRESS_BYTES_MAX: usize = 262;
 
-/// States the leader's client address; leaves the metadata alone when the address is not valid in a header.
+/// Adds the leader's client address to `metadata`. Does nothing if the address is not a valid header value.
 pub fn set_leader(metadata: &mut MetadataMap, client_address: &str) {
     if let Ok(value) = MetadataValue::<Ascii>::try_from(client_address) {
         metadata.insert(LEADER_ADDRESS_KEY, value);
     }
 }
 
-/// Returns the leader's client address, unless it is absent or is not an address.
+/// Returns the leader's client address from the metadata. Returns `None` if the value is missing or is not a valid address.
 pub fn leader(metadata: &MetadataMap) -> Option<&str> {
     let text = metadata.get(LEADER_ADDRESS_KEY)?.to_str().ok()?;
     is_address(text).then_some(text)
@@ -62,7 +63,7 @@ pub fn set_forwarded_for(metadata: &mut MetadataMap, node: u64, term: u64) {
     }
 }
 
-/// Whether a call was passed on already.
+/// Whether another node has already forwarded this call.
 pub fn is_forwarded(metadata: &MetadataMap) -> bool {
     metadata.contains_key(FORWARDED_FOR)
 }

@@ -1,11 +1,13 @@
-//! Parameters of tasks: their declarations, their values, and their places in an action.
+//! Task parameters: checks their declarations and values, and substitutes the values into an action.
 //!
-//! The placeholder `{param:NAME}` stands for one whole value, so there are no templates and no rules for quoting. It never stands for the
-//! program, image, user, folder, host, path or recipient: the rules of a namespace hold for all values. Any program may
-//! run its arguments, variables or input as code, so the placeholders of commands and containers need choices or a pattern.
+//! The placeholder `{param:NAME}` stands for one whole value, so there are no templates and no quoting rules. A placeholder cannot be the
+//! program, image, user, folder, host, path or recipient, so no value can bypass the namespace's rules. A program might execute its
+//! arguments, variables or input as code. Parameters that are substituted into commands and containers must therefore have choices or a
+//! pattern.
 //!
-//! The leader checks the values when a run is asked for, and again when it fills in the action for a worker. The task may have changed in
-//! between, and a downstream task gets values that only another task has checked.
+//! The leader checks the values when a run is requested, and again when it fills in the action for a worker. The second check is needed
+//! because the task may have changed in between, and because a downstream task inherits values that were checked only for the upstream
+//! task.
 
 use crate::action::Action;
 use crate::pattern::compile_value_pattern;
@@ -16,7 +18,7 @@ use sched_core::task::{ParamSpec, ParamSpecs, ScheduleKind, TaskSpec, with_param
 use sched_core::text::{closest_match, truncate_for_message};
 use std::sync::LazyLock;
 
-/// Maximum number of choices of a parameter. More would not fit a list in a form.
+/// Maximum number of choices for a parameter. A longer list would be unusable in a web form.
 const CHOICES_MAX: usize = 100;
 /// Maximum number of placeholders. It limits the size of the action after the values are filled in.
 const PLACEHOLDERS_MAX: usize = 100;
@@ -25,10 +27,10 @@ const PLACEHOLDERS_MAX: usize = 100;
 static PLACEHOLDER: LazyLock<regex::bytes::Regex> =
     LazyLock::new(|| regex::bytes::Regex::new(r"(?-u)\{param: ?(\w{1,64})\}").expect("a valid expression"));
 
-/// Checks the declarations of a task, and the placeholders in its action.
+/// Checks a task's parameter declarations, and the placeholders in its action.
 ///
 /// # Errors
-/// Names the field of a task document, and what would be accepted.
+/// Fails if a declaration or placeholder is invalid. The error names the field as in a task document, and says what would be accepted.
 pub fn check_declarations(task: &TaskSpec) -> Result<(), Rejection> {
     let defaults = task.params.iter();
     let defaults = defaults.map(|(name, spec)| (name.clone(), spec.default.clone().unwrap_or_default()));
@@ -78,7 +80,8 @@ fn check_declaration(field: &str, spec: &ParamSpec) -> Result<(), Rejection> {
     checked.map_err(|problem| invalid("default", problem))
 }
 
-/// Checks a value against its declaration. The error omits the value, because it can become the reason of a run, which viewers read.
+/// Checks a parameter value against its declaration. The error omits the value, because the error can be stored as a run's failure reason,
+/// which users with the viewer role can read.
 fn check_value(spec: &ParamSpec, value: &String) -> Result<(), String> {
     match (&spec.pattern, spec.choices.as_slice()) {
         (Some(pattern), _) if !compile_value_pattern(pattern)?.is_match(value.as_bytes()) => {
@@ -94,10 +97,10 @@ fn check_value(spec: &ParamSpec, value: &String) -> Result<(), String> {
     }
 }
 
-/// Checks the values with which a caller asks for a run.
+/// Checks the parameter values that a caller passes when triggering a run.
 ///
 /// # Errors
-/// Names the parameter that is unknown, missing or wrong.
+/// Fails if a parameter is unknown, missing or invalid. The error names the parameter.
 pub fn check_request(task: &TaskSpec, given: &[(String, String)]) -> Result<(), Rejection> {
     for (index, (name, _)) in given.iter().enumerate() {
         let field = format!("params.{name}");
@@ -116,10 +119,10 @@ pub fn check_request(task: &TaskSpec, given: &[(String, String)]) -> Result<(), 
     action_for_run(task, &values)?.check_and_encode().map(drop)
 }
 
-/// Returns the action of a task with the values of a run.
+/// Returns a task's action with a run's parameter values filled in.
 ///
 /// # Errors
-/// The run lacks a value, or has one that the task does not allow.
+/// Fails if a value is missing, or the task does not allow it.
 pub fn action_for_run(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
     for (name, spec) in &task.params {
         let checked = match values.iter().find(|(key, _)| key == name) {
@@ -141,7 +144,7 @@ fn describe_unknown(declared: &ParamSpecs, name: &str) -> String {
     }
 }
 
-/// Replaces the placeholders that stand in allowed places.
+/// Substitutes `values` for placeholders, but only in the action fields that allow placeholders.
 fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
     let mut action = Action::decode(&task.action.bytes)?;
     let mut filler = Filler { values, names: Vec::new() };
@@ -177,7 +180,7 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
     }
 }
 
-/// Rejects the parameters among `names` that accept any value.
+/// Fails if any parameter in `names` has neither choices nor a pattern, and so accepts any value.
 fn require_limited_values(task: &TaskSpec, names: &[String]) -> Result<(), Rejection> {
     let is_free = |spec: &ParamSpec| spec.pattern.is_none() && spec.choices.is_empty();
     match names.iter().find(|name| task.params.get(*name).is_some_and(is_free)) {
@@ -191,15 +194,15 @@ fn require_limited_values(task: &TaskSpec, names: &[String]) -> Result<(), Rejec
     }
 }
 
-/// Replaces placeholders by values. It never reads a value again, so a value cannot act as a placeholder.
+/// Replaces placeholders with values. Inserted values are never scanned again, so a value cannot act as a placeholder.
 struct Filler<'a> {
     values: &'a [(String, String)],
-    /// The name in each placeholder so far.
+    /// Parameter names from all placeholders found so far.
     names: Vec<String>,
 }
 
 impl<'a> Filler<'a> {
-    /// Returns the value for a string that is exactly one placeholder.
+    /// If `text` consists of exactly one placeholder, returns that parameter's value.
     fn value_for(&mut self, text: &[u8]) -> Option<&'a str> {
         let found = PLACEHOLDER.captures(text).filter(|found| found[0].len() == text.len())?;
         self.names.push(String::from_utf8_lossy(&found[1]).into_owned());
@@ -230,7 +233,8 @@ impl<'a> Filler<'a> {
         *url = format!("{base}?{}", pairs.collect::<Vec<_>>().join("&"));
     }
 
-    /// Fills a whole content, or the strings of a JSON text. The rest of the text stays as it is, with its order and its numbers.
+    /// Fills placeholders in a body, input or payload. A placeholder must be either the whole content, or a whole string value in JSON
+    /// content. All other bytes are kept, so key order and number formatting do not change.
     fn fill_content(&mut self, content: &mut Bytes) {
         // `expect` cannot fail: the expression is constant, and tests compile it.
         static STRING: LazyLock<regex::bytes::Regex> = LazyLock::new(|| {

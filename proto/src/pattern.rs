@@ -1,25 +1,27 @@
-//! Regular expressions in tasks. The code that accepts them and the code that uses them compile them the same way.
+//! Compiles the regular expressions in tasks. Validation and execution both use this module, so they treat an expression the same way.
 
 use regex::bytes::{Regex, RegexBuilder};
 
 /// Memory limit of a compiled expression, because a short pattern can compile to a very large program.
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
-/// The same for the pattern of a parameter, which the leader compiles at the start of a run.
+/// Memory limit for a parameter's compiled pattern. The leader compiles such a pattern when a run starts.
 const VALUE_COMPILED_BYTES_MAX: usize = 128 * 1024;
-/// Depth of groups and repetitions. The compiler recurses, and the library's own limit needs more stack than a thread has in a debug build.
+/// Maximum nesting depth of groups and repetitions. The regex compiler is recursive, and the library's default limit would overflow the
+/// stack in a debug build.
 const NESTING_MAX: u32 = 32;
 
 /// Compiles an expression. Matching takes time in proportion to the searched text and to the size of the compiled expression.
 ///
 /// # Errors
-/// Describes the problem, and what would be accepted.
+/// Fails if the expression is invalid or too large. The error describes the problem, and what would be accepted.
 pub fn compile_pattern(text: &str) -> Result<Regex, String> {
     compile(text, text, COMPILED_BYTES_MAX)
 }
 
-/// Compiles an expression that matches whole values. Classes such as `\d` are those of ASCII, unless it begins with `(?u)`.
+/// Compiles an expression that must match a whole value. Classes such as `\d` match only ASCII, unless the expression begins with `(?u)`.
 pub(crate) fn compile_value_pattern(text: &str) -> Result<Regex, String> {
-    // Alone first: `a)|(b` would escape from the anchors.
+    // First compile the expression without the surrounding group. This rejects input such as `a)|(b`, which would break out of the group
+    // and its anchors.
     compile(text, &format!("(?-u){text}"), VALUE_COMPILED_BYTES_MAX)?;
     compile(text, &format!(r"\A(?-u:{text})\z"), VALUE_COMPILED_BYTES_MAX)
 }
@@ -29,7 +31,7 @@ fn compile(text: &str, expression: &str, bytes_max: usize) -> Result<Regex, Stri
     let compiled =
         RegexBuilder::new(expression).nest_limit(NESTING_MAX).size_limit(bytes_max).dfa_size_limit(bytes_max).build();
     compiled.map_err(|error| {
-        // The library draws a picture over several lines; its last one says what is wrong.
+        // Keep only the last line of the library's error, which names the problem. The lines before it just point to the position.
         let whole = error.to_string();
         let last = whole.lines().last().unwrap_or_default().trim_start_matches("error: ");
         format!("{text:?} is not a regular expression: {last}; expected for example ok|done")

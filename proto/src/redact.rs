@@ -1,6 +1,7 @@
-//! Placeholders that viewers see in place of secret values, and their detection when they are sent back.
+//! Replaces secret values with placeholders for users with the viewer role, and detects such placeholders in submitted tasks.
 //!
-//! A stored placeholder would replace the value, so [`check_not_redacted`] finds whatever [`redact`] has hidden.
+//! If a redacted task were submitted again, its placeholders would overwrite the real values. [`check_not_redacted`] therefore rejects
+//! every placeholder that [`redact`] can insert.
 
 use crate::action::Action;
 use crate::v1;
@@ -11,16 +12,17 @@ use sched_core::text::{MASK, is_http_url, mask_passwords};
 
 /// Stands for a hidden value.
 pub const REDACTED_VALUE: &str = "(hidden)";
-/// Stands for the address of a webhook or heartbeat. It is a valid address itself, so that the task can still be read.
+/// Placeholder for a webhook or heartbeat URL. It is itself a valid URL, so that the redacted task can still be parsed.
 const REDACTED_URL: &str = "https://(hidden)";
-/// Stands for a Job. Without a container, the task could not be read.
+/// Placeholder for a Kubernetes Job template. It has a dummy container, because the redacted task would otherwise fail to parse.
 const REDACTED_KUBERNETES_JOB: &str =
     r#"{"spec":{"template":{"spec":{"containers":[{"image":"hidden","name":"(hidden)"}]}}}}"#;
-/// Part of [`REDACTED_KUBERNETES_JOB`]. No container can have this name.
+/// The substring of [`REDACTED_KUBERNETES_JOB`] that identifies a Job as redacted. It sets a container name that no real container can
+/// have.
 const REDACTED_CONTAINER_NAME: &str = r#""name":"(hidden)""#;
 
-/// Hides the values of a task's environment, headers, input and payload, the login and query of its address, and the addresses of webhooks
-/// and heartbeats.
+/// Hides a task's sensitive values: environment variables, headers, input, payload, the credentials and query in its URL, and webhook and
+/// heartbeat URLs.
 pub fn redact(task: &mut v1::TaskSpec) {
     task.policy.iter_mut().for_each(redact_address);
     if let Some(action) = task.action.as_mut().and_then(|action| action.kind.as_mut()) {
@@ -28,7 +30,7 @@ pub fn redact(task: &mut v1::TaskSpec) {
     }
 }
 
-/// Hides the address of a webhook or heartbeat, which is enough to use it. Mail addresses stay.
+/// Hides a webhook or heartbeat URL, because anyone who knows the URL can use it. Mail addresses stay visible.
 fn redact_address(policy: &mut v1::Param) {
     let address = match policy.key.as_str() {
         "notify" => policy.value.strip_prefix("end=").unwrap_or(&policy.value),
@@ -60,7 +62,7 @@ fn redact_values(action: &mut Action) {
     }
 }
 
-/// Hides the query of an address, its password, and a user without a password, which is a token.
+/// Hides a URL's query and password. If the URL has a user name but no password, the name is treated as a token and hidden too.
 fn redact_url(url: &str) -> String {
     let (base, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
     let mut shown = base.to_owned();
@@ -73,7 +75,7 @@ fn redact_url(url: &str) -> String {
         };
         shown = format!("{scheme}://{hidden}{}", &rest[login.len()..]);
     }
-    // The path can hold another address.
+    // Mask passwords in the path too, because the path can contain another URL.
     let mut shown = mask_passwords(&shown);
     if !query.is_empty() {
         shown.extend(["?", REDACTED_VALUE]);
@@ -81,7 +83,7 @@ fn redact_url(url: &str) -> String {
     shown
 }
 
-/// Hides a string, unless it is empty.
+/// Redacts a string, unless it is empty.
 pub fn redact_text(value: &mut String) {
     if !value.is_empty() {
         REDACTED_VALUE.clone_into(value);
@@ -94,10 +96,10 @@ fn redact_bytes(value: &mut Bytes) {
     }
 }
 
-/// Checks that a task has all its values.
+/// Checks that a task contains no redaction placeholders.
 ///
 /// # Errors
-/// Names the field of a task document, and what is hidden in it.
+/// Fails if a value is redacted. The error gives the field's name in a task document, and says which part is redacted.
 pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Rejection> {
     if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(REDACTED_URL)) {
         return Err(redacted_value_error(&format!("policy.{name}"), "the address"));
@@ -129,10 +131,10 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
     found.map_or(Ok(()), Err)
 }
 
-/// Checks that the parameters of a run have their values.
+/// Checks that a run's parameters contain no redaction placeholders.
 ///
 /// # Errors
-/// Names the parameter.
+/// Fails if a value is redacted. The error names the parameter.
 pub fn check_params_not_redacted(params: &[(String, String)]) -> Result<(), Rejection> {
     let pairs = params.iter().map(|(name, value)| (name, value));
     find_redacted_entry("params", pairs).map_or(Ok(()), Err)
@@ -149,7 +151,7 @@ fn find_redacted_entry<'a>(
 }
 
 fn find_redacted_content(field: &str, value: &[u8]) -> Option<Rejection> {
-    // A document holds the payload for a remote worker as JSON, so the placeholder has become a JSON text.
+    // Strip surrounding quotes. A task document stores a worker's payload as JSON, so the placeholder comes back as a quoted string.
     let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
     (text.unwrap_or(value) == REDACTED_VALUE.as_bytes()).then(|| redacted_value_error(field, "the value"))
 }

@@ -1,4 +1,5 @@
-//! What each request of the client API says about its call, so that one function can send any of them. `build.rs` implements the traits.
+//! Traits that link each request type in the client API to its gRPC call, so that one generic function can send any request. `build.rs`
+//! generates the implementations.
 
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::{v1, worker};
@@ -15,21 +16,21 @@ use tonic::codegen::StdError;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// The request of a call.
+/// A request message. Its type determines which gRPC call is made.
 pub trait Rpc: Message + Default + Clone + 'static {
-    /// Its reply, or an item of its stream of replies.
+    /// The reply type. For a streaming call, this is the type of each item in the stream.
     type Reply: Message + Default + Clone + 'static;
-    /// Its row in the table of calls.
+    /// The call that this request belongs to.
     const CALL: Call;
-    /// Its path in gRPC.
+    /// The gRPC path of the call.
     const PATH: &'static str;
-    /// The comment of each field in the `.proto` file, by its name; also of the fields of a field, such as `rules.http`.
+    /// Pairs of a field name and that field's comment in the `.proto` file. Nested fields are included, with names such as `rules.http`.
     const FIELD_COMMENTS: &'static [(&'static str, &'static str)] = &[];
 
-    /// Returns the field for the request key; `None` for a call without one.
+    /// Returns the field that holds the request key, or `None` if this call takes no request key.
     fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>>;
 
-    /// Returns the request with a key, unless it has one already or takes none.
+    /// Sets the request key. Does nothing if a key is already set, or if this call takes no key.
     #[must_use]
     fn with_request_key(mut self, key: impl FnOnce() -> v1::RequestKey) -> Self {
         if let Some(field) = self.key_mut() {
@@ -61,13 +62,13 @@ pub trait PagedRpc: UnaryRpc {
     /// An entry of the list.
     type Item;
 
-    /// Asks for at most `limit` entries, 0 for the node's default, after the cursor of the previous page.
+    /// Selects the page to fetch: up to `limit` entries after `cursor`. A limit of 0 means the node's default.
     ///
     /// # Errors
-    /// The cursor is not one of this list.
+    /// Fails if the cursor is not valid for this list.
     fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection>;
 
-    /// Returns the entries of a page, and the cursor of the next one, which is empty at the end.
+    /// Splits a reply into its entries and the cursor for the next page. The cursor is empty on the last page.
     fn split_page(reply: Self::Reply) -> (Vec<Self::Item>, String);
 }
 
@@ -98,7 +99,7 @@ paged! {
     WorkersRequest => workers: Worker,
 }
 
-/// The cursor is the id of the last token.
+/// For token lists, the cursor is the id of the last token on the previous page.
 impl PagedRpc for v1::ListTokensRequest {
     type Item = v1::AccessToken;
 
@@ -124,7 +125,7 @@ where
     S: GrpcService<Body>,
     S::ResponseBody: tonic::codegen::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
 {
-    /// Returns the stub of a connection.
+    /// Creates a stub that makes gRPC calls over the connection `service`.
     pub fn new(service: S) -> Self {
         let grpc = Grpc::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Self(grpc.max_encoding_message_size(MESSAGE_BYTES_MAX))
@@ -133,7 +134,7 @@ where
     /// Sends a request once, and returns its reply.
     ///
     /// # Errors
-    /// The node rejects the call, or the connection fails.
+    /// Fails if the node rejects the call, or the connection fails.
     pub async fn unary<R: UnaryRpc>(self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
         let request = request.map(|message| message.encode_to_vec().into());
         let (metadata, reply, extensions) = self.unary_encoded(R::PATH, request).await?.into_parts();
@@ -144,7 +145,7 @@ where
     /// Like [`unary`](Self::unary), for encoded messages.
     ///
     /// # Errors
-    /// The node rejects the call, or the connection fails.
+    /// Fails if the node rejects the call, or the connection fails.
     pub async fn unary_encoded(
         mut self,
         path: &'static str,
@@ -157,7 +158,7 @@ where
     /// Sends a request once, and returns its stream of replies.
     ///
     /// # Errors
-    /// The node rejects the call, or the connection fails.
+    /// Fails if the node rejects the call, or the connection fails.
     pub async fn stream<R: Rpc>(mut self, request: Request<R>) -> Result<Response<Streaming<R::Reply>>, Status> {
         self.wait_until_ready().await?;
         self.0.server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default()).await
@@ -168,7 +169,8 @@ where
     }
 }
 
-/// Passes encoded messages on. With it, tonic's client is compiled once, instead of once for each of seventy calls.
+/// A codec that passes already encoded messages through unchanged. With this codec, tonic's generic client code is compiled once, instead
+/// of once for each of the seventy calls.
 #[derive(Debug)]
 pub struct BytesCodec;
 

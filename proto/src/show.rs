@@ -1,7 +1,7 @@
-//! Values of messages as users read them: instants, states, ids and actions.
+//! Formats timestamps, states, ids and actions for users.
 //!
-//! JSON, the tables of the command line and the dashboard all use these, so that they spell each value alike. Time zones are left to the
-//! front ends: instants here are in UTC.
+//! The JSON output, the CLI's tables and the dashboard all use this module, so they show each value the same way. Timestamps here are in
+//! UTC, and the front ends convert them to other time zones.
 
 mod action;
 
@@ -40,7 +40,7 @@ impl From<i64> for Instant {
     }
 }
 
-/// A state, or a value of another enumeration. It is written as its word: `QUEUED`.
+/// Displays a state or another protobuf enum value as its name without the prefix, such as `QUEUED`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct State<E>(pub E);
 
@@ -87,7 +87,7 @@ states! {
     ApplyResult "APPLY_RESULT_" to_lowercase,
 }
 
-/// Writes the name of a run.
+/// Formats a run id as `task:number`.
 pub fn format_run_id(run: v1::RunId) -> String {
     format!("{}:{}", run.task, run.number)
 }
@@ -126,7 +126,7 @@ pub fn params_by_key(params: &[v1::Param]) -> BTreeMap<String, String> {
     params.iter().map(|param| (param.key.clone(), param.value.clone())).collect()
 }
 
-/// Returns a result as JSON, or else as a string; `None` for an empty one.
+/// Parses a run's result as JSON, or returns it as a string if it is not JSON. Returns `None` if the result is empty.
 pub fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
     let text = || serde_json::Value::from(String::from_utf8_lossy(bytes));
     (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(|_| text()))
@@ -140,7 +140,7 @@ pub fn parse_epoch_day(date: &str) -> Option<i32> {
     Some(date.since(EPOCH).ok()?.get_days())
 }
 
-/// Writes the day with this number.
+/// Formats a number of days since 1970 as a date, such as `2027-12-24`.
 pub fn format_epoch_day(day: i32) -> String {
     match EPOCH.checked_add(jiff::Span::new().try_days(day).unwrap_or_default()) {
         Ok(date) => date.to_string(),
@@ -154,12 +154,12 @@ pub fn decode_task_spec(task: &v1::Task) -> Option<TaskSpec> {
 }
 
 impl v1::Task {
-    /// Returns its action in one line.
+    /// Returns a one-line summary of the task's action.
     pub fn action_line(&self) -> String {
         self.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()).map(format_action).unwrap_or_default()
     }
 
-    /// Returns when the search for its next run continues, if the search has reached its limit.
+    /// If the search for the task's next run time gave up at its limit, returns the time at which the search resumes.
     pub fn searched_again_at(&self) -> Option<Instant> {
         match self.next_run?.next? {
             v1::next_run::Next::GaveUp(gave_up) => Some(gave_up.retry_at_unix_ms.into()),
@@ -167,7 +167,7 @@ impl v1::Task {
         }
     }
 
-    /// Returns the names of its runs with these numbers.
+    /// Formats run numbers of this task as run ids, such as `42:3`.
     pub fn run_names(&self, numbers: &[u64]) -> Vec<String> {
         numbers.iter().map(|number| format!("{}:{number}", self.id)).collect()
     }
@@ -197,21 +197,22 @@ impl From<v1::RunId> for v1::RunReply {
 }
 
 impl v1::Attempt {
-    /// Returns its token: `1057.0`.
+    /// Formats the attempt token, for example as `1057.0`.
     pub fn token(&self) -> String {
         format!("{}.{}", self.token_index, self.token_position)
     }
 }
 
 impl v1::Problem {
-    /// Returns its subject and its text as one sentence.
+    /// Returns the problem's subject and text as one sentence.
     pub fn sentence(&self) -> String {
         format!("{} {}", self.name, self.text).trim_start().to_owned()
     }
 }
 
 impl v1::Finding {
-    /// Returns its severity. An unknown one comes from a newer node and counts as an error: a false alarm is better than a missed one.
+    /// Returns the finding's severity. An unknown severity, which a newer node may send, counts as an error, because a false alarm is
+    /// better than a missed alarm.
     pub fn severity_or_error(&self) -> v1::Severity {
         match self.severity() {
             v1::Severity::Unspecified => v1::Severity::Error,

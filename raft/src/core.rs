@@ -58,14 +58,14 @@ pub(crate) struct RaftGroup {
     pub(crate) reads: ReadQueues,
     pub(crate) roles: watch::Sender<Role>,
     pub(crate) bootstrap: watch::Sender<BootstrapState>,
-    /// The durable agreement of the initial members.
+    /// The list of initial members that the nodes agreed on during bootstrap, as stored on disk.
     pub(crate) agreed: Mutex<Option<BootstrapAgreement>>,
     pub(crate) faults: FirstFailureCell,
-    /// Limits the log lines about refused senders.
+    /// Rate-limits log messages about peers whose calls this node rejects.
     pub(crate) refusal_log: LogRateLimiter,
-    /// Limits the log lines about strangers, by address.
+    /// Rate-limits log messages about unknown callers, per IP address.
     pub(crate) stranger_log: LogRateLimiter<Option<IpAddr>>,
-    /// Messages and streams from leaders since the start.
+    /// Number of messages and streams received from any leader since this node started.
     pub(crate) leader_contacts: AtomicU64,
     /// Cancelled when this node learns that it was removed from the cluster.
     pub(crate) removed: CancellationToken,
@@ -76,12 +76,12 @@ pub(crate) struct RaftGroup {
 }
 
 impl RaftGroup {
-    /// Passes appends of a leader to openraft, and returns its replies.
+    /// Passes a leader's append requests to openraft, and returns openraft's replies.
     pub(crate) async fn stream_append<S>(&self, appends: S) -> impl Stream<Item = AppendReply> + Send + 'static
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     {
-        // openraft starts a task for them. It draws no random numbers, so any seed will do.
+        // A runtime scope is needed because openraft spawns a task for the stream. That task uses no random numbers, so any seed will do.
         Runtime::scope(0, async { self.raft.stream_append(appends) }).await
     }
 
@@ -95,7 +95,8 @@ impl RaftGroup {
         self.membership().nodes().map(|(node, addresses)| (*node, addresses.clone())).collect()
     }
 
-    /// Whether a committed membership lacks this node. Reliable only on a leader that a quorum has just confirmed.
+    /// Whether the current membership is committed and does not include `node`. The answer is reliable only on a leader that a quorum has
+    /// just confirmed.
     pub(crate) fn is_removed(&self, node: u64) -> bool {
         let committed = self.raft.metrics().borrow_watched().cluster_committed;
         let membership = self.membership();
@@ -108,8 +109,8 @@ impl RaftGroup {
         self.board.removed.borrow().contains(&node)
     }
 
-    /// Returns the key by which a member is recognized. For this node it is the current one, because the membership may still have an older
-    /// one.
+    /// Returns the hash of the public key that identifies a member. For this node, it uses the key that is in use now, because the
+    /// membership may still list an older key.
     pub(crate) fn member_key(&self, node: u64) -> Option<KeyHash> {
         if node == self.node {
             return Some(self.options.network.public_key_hash());
@@ -127,8 +128,8 @@ impl RaftGroup {
         }
     }
 
-    /// Whether the membership has the current name, addresses and key of this node, so that others reach it. Also true for a node that is
-    /// no member.
+    /// Whether the membership lists this node's current name, addresses and key, so that other nodes can reach it. Also true if this node
+    /// is not a member.
     pub(crate) fn is_membership_current(&self) -> bool {
         let own = self.own_addresses();
         self.member_addresses().get(&self.node).is_none_or(|known| *known == own)
@@ -139,7 +140,8 @@ impl RaftGroup {
         self.roles.borrow().leader.clone()
     }
 
-    /// Returns the error that sends a caller to the leader. It never names this node, whose role may be outdated.
+    /// Returns the error that redirects a caller to the leader. The error never names this node as the leader, because this node's view of
+    /// its role may be outdated.
     pub(crate) fn not_leader_error(&self) -> ProposeError {
         ProposeError::NotLeader { leader: self.leader().filter(|leader| leader.node.0 != self.node) }
     }
@@ -155,7 +157,7 @@ pub(crate) fn to_leader_hint(core: &RaftGroup, leader: Leader) -> LeaderHint {
     LeaderHint { node: leader.node.0, peer_address: leader.peer_address, client_address: leader.client_address, term }
 }
 
-/// Returns the reply of a node that is not the leader.
+/// Builds the reply that tells a caller that this node is not the leader.
 pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> NotLeader {
     let leader = leader.filter(|leader| leader.node.0 != core.node);
     NotLeader { leader: leader.map(|leader| to_leader_hint(core, leader)) }

@@ -1,15 +1,17 @@
-//! The timers of consensus: when a leader sends heartbeats, when a node asks for votes, and when it gives one.
+//! The timers of consensus: when a leader sends heartbeats, when a node asks for votes, and when it grants a vote.
 //!
 //! openraft's own timers are fixed, and tie the timeout of each call to them: a heartbeat counts only if it is answered within one
-//! interval, and a vote within one election timeout. On a busy machine neither is. So they are switched off, its lease is long and
-//! bypassed, and this module decides. None of it concerns safety: any node may ask for votes at any time, and reads never rely on a lease.
+//! interval, and a vote within one election timeout. A busy machine misses both deadlines. So openraft's timers are switched off, its
+//! leader lease is set long and bypassed, and this module controls the timing instead. Timing does not affect safety: any node may ask for
+//! votes at any time, and reads never rely on a lease.
 //!
 //! - A follower that hears its leader has a *lease*, and helps to elect nobody else. After the lease and a random time, it asks the voters
-//!   whether they would elect it (pre-vote). Only if a quorum would, it begins a new term.
-//! - Time in which this node did not run does not count: the leader's messages may be waiting in a socket.
+//!   whether they would elect it (pre-vote). It begins a new term only if a quorum agrees.
+//! - Time in which this node did not run does not count towards a timeout, because the leader's messages may be waiting in a socket.
 //! - All timeouts double when they prove too short, up to [`TIMEOUT_FACTOR_MAX`], and halve after 15 s without trouble.
 //! - While a vote is written to a slow disk, the election in progress is not disturbed.
-//! - A leader that hears no quorum stops its heartbeats, so that followers that receive them but cannot answer elect another one.
+//! - A leader stops its heartbeats if no quorum replies. Followers may be receiving the heartbeats while their replies are lost, and
+//!   stopping lets them elect a new leader.
 
 use crate::core::RaftGroup;
 use crate::record::new_vote;
@@ -37,10 +39,11 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
             biased;
             () = core.stop.cancelled() => return,
             Some(won) = rounds.next() => {
-                // The leader may have returned meanwhile, or another election begun.
+                // Check again before starting the election, because the leader may have returned or another election may have begun during
+                // the pre-vote.
                 if won == Some(timers.term()) && timers.may_join_election() {
                     rounds.clear();
-                    // If consensus has stopped, `watch::fatal` reports it.
+                    // Ignore the error. It means that consensus has stopped, which `watch_fatal_error` reports.
                     let _ = core.raft.trigger().elect(false).await;
                 }
                 continue;
@@ -61,7 +64,8 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
             }
             let _ = core.raft.trigger().heartbeat().await;
         } else if is_alone {
-            // The state is published only after the vote is written. Each further election would begin a term, and another write.
+            // This node is the only voter, so it elects itself, unless an election is still in progress. openraft publishes the new state
+            // only after the vote is on disk, and each extra election would start a new term and another disk write.
             if timers.may_join_election()
                 && (state != ServerState::Candidate || timers.time_until_election(random).is_zero())
             {
@@ -78,7 +82,8 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
     }
 }
 
-/// Returns this node's state, whether it is the only voter, and whether it may be elected: a voter whose removal is not committed may.
+/// Returns this node's Raft state, whether it is the only voter, and whether it may be elected. A removed voter may still be elected until
+/// its removal is committed.
 fn election_status(core: &RaftGroup) -> (ServerState, bool, bool) {
     let metrics = core.raft.server_metrics();
     let metrics = metrics.borrow_watched();
@@ -87,7 +92,7 @@ fn election_status(core: &RaftGroup) -> (ServerState, bool, bool) {
     (metrics.state, effective.voter_ids().eq([core.node]), may_lead)
 }
 
-/// Asks the voters whether they would elect this node. Returns `term`, its present one, if a quorum would.
+/// Asks the voters whether they would elect this node. If a quorum agrees, returns `Some(term)`, where `term` is this node's current term.
 async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     let membership = core.membership();
     let last = core.raft.data_metrics().borrow_watched().last_log;
@@ -112,7 +117,8 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     Some(term)
 }
 
-/// Answers whether this node would elect another one. Terms do not count: a candidate learns of a higher one in the election itself.
+/// Answers whether this node would vote for the candidate. Terms are not compared, because the candidate learns of any higher term in the
+/// real election.
 pub(crate) fn answer_pre_vote(core: &RaftGroup, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
     let mut answer = denied_vote_response(core);
     answer.vote_granted = core.timers.may_join_election() && request.last_log_id >= answer.last_log_id;

@@ -1,6 +1,6 @@
 //! Errors of the public API.
 //!
-//! They tell a caller what it may assume: that nothing has changed, or that the outcome is unknown. None contains a type of openraft.
+//! They tell a caller what it may assume: that nothing has changed, or that the outcome is unknown. No error exposes an openraft type.
 
 use crate::role::Leader;
 use sched_core::Rejection;
@@ -26,7 +26,7 @@ pub enum ProposeError {
     /// The proposal queue is full, or the command timed out in the queue. Nothing was proposed; retry after the delay.
     #[error("the proposal queue is full ({waiting} commands); try again in {retry_after_ms} ms")]
     Overloaded {
-        /// Commands in the queue.
+        /// Number of commands in the proposal queue.
         waiting: usize,
         /// Delay before the next try, in milliseconds.
         retry_after_ms: u64,
@@ -57,7 +57,7 @@ pub enum RaftError {
     /// Invalid option.
     #[error("{option}: {problem}")]
     Option {
-        /// Name or address.
+        /// Name of the invalid option.
         option: &'static str,
         /// What is wrong and what is expected.
         problem: String,

@@ -1,13 +1,13 @@
-//! Keeps the first failure of log, tables or snapshots, because openraft reports failures as text without a source.
+//! Remembers the first failure in the log, tables or snapshots, because openraft reports failures only as text without their cause.
 //!
-//! Later failures are usually consequences of the first, so the operator is shown only that one.
+//! The operator is shown only the first failure, because later failures are usually its consequences.
 
 use crate::error::FatalError;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-/// The first failure. Clones share it.
+/// Holds the first storage failure. All clones share the same value.
 #[derive(Clone)]
 pub(crate) struct FirstFailureCell {
     node: u64,

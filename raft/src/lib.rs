@@ -30,8 +30,8 @@
 //! - A command is acknowledged only after it is synced on a majority and applied here. If that is uncertain, the reply is `Unknown`, and
 //!   the caller retries with the same request key.
 //! - The log is purged only up to a durable snapshot. The tables and their applied position are written together.
-//! - A message is accepted only if cluster, sender, receiver and group match, and an entry only if its checksums do.
-//! - The sender has proved that it has the key of the member that it says it is. Only that key can change the member's address.
+//! - A message is accepted only if cluster, sender, receiver and group match, and an entry only if its checksums are correct.
+//! - A sender that claims to be a member must prove that it holds that member's key. Only that key can change the member's address.
 //! - One initial member list creates one cluster. A node makes its agreement durable before it announces it, and only the member with the
 //!   lowest id writes the first membership, once.
 //! - A disk or apply failure is permanent: the replica calls [`Options::on_fatal`] once and stops serving.
@@ -41,7 +41,7 @@
 //! - A [`Replica`] runs until [`Replica::shutdown`]. Dropping it neither stops it nor releases the data folder.
 //! - There is one Raft group. Folders and messages carry its number, but requests are not yet sharded.
 //! - Nodes are trusted: each has the cluster key, with which it could pose as a new node.
-//! - The last 256 removed members are refused. Older ones count as new nodes, until the cluster has a new key.
+//! - The last 256 removed members are refused. Members that were removed earlier count as new nodes, until the cluster has a new key.
 //! - An entry is limited in commands and bytes, not in apply time: each command must bound its own work.
 //! - Snapshots are sent whole. An interrupted transfer restarts from the beginning.
 //! - [`Replica::add_learner`] and [`Replica::change_voters`] do not wait until a learner has caught up. Check [`Member::lag_entries`]

@@ -1,7 +1,7 @@
 //! openraft's log storage, on top of the log of `sched-storage`.
 //!
-//! The store does the work: votes and entries share one ordered stream of synced writes, an append is readable when it returns and reported
-//! once it is durable, and the first failure is permanent. This file only converts.
+//! This file only converts between types, and the store provides the guarantees. Votes and entries share one ordered stream of synced
+//! writes. Appended entries are readable at once, and openraft is notified when they are durable. The first failure is permanent.
 
 use crate::fault::FirstFailureCell;
 use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
@@ -23,14 +23,14 @@ use tokio::sync::watch;
 /// Maximum size of the entries in one message to a follower, and in one read of the log: far below the message limit of peers, and large
 /// enough to make the cost per message negligible.
 pub(crate) const READ_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Size of committed entries that wait for apply, above which a follower takes no appends. openraft 0.10.2 keeps a thousand of them in
-/// memory, whatever their size. On a leader, the proposer limits them.
+/// A follower stops accepting appends while its committed but unapplied entries exceed this size. This bounds memory, because openraft
+/// 0.10.2 keeps a thousand such entries regardless of their size. On a leader, the proposer limits the backlog instead.
 pub(crate) const UNAPPLIED_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Reads that start further than this from the end of the log probably miss the cache and wait for the disk, so they run on a blocking
-/// thread.
+/// If a read starts more than this many entries before the end of the log, it will probably miss the cache and wait for the disk. Such a
+/// read therefore runs on a blocking thread.
 const RECENT_ENTRIES: u64 = 1024;
 
-/// The log of one group. Clones share it and serve as readers.
+/// The log of one Raft group. Clones refer to the same log, and openraft uses them as log readers.
 #[derive(Clone)]
 pub(crate) struct Log {
     store: Arc<dyn LogStore>,
@@ -46,12 +46,12 @@ impl Log {
         Self { store, faults, timers, sizes: EntrySizes::default(), end: watch::Sender::default() }
     }
 
-    /// Returns the sizes of the entries appended since the start.
+    /// Returns the sizes of the entries that were appended since this process started.
     pub(crate) fn sizes(&self) -> EntrySizes {
         self.sizes.clone()
     }
 
-    /// Returns a watch of the index of the last entry.
+    /// Returns a receiver that tracks the last entry's index.
     pub(crate) fn watch_last_index(&self) -> watch::Receiver<u64> {
         self.end.subscribe()
     }
@@ -105,7 +105,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let mut entries: Vec<LogEntry> = Vec::new();
         while from < to {
             if !entries.is_empty() {
-                // A long range must not delay heartbeats.
+                // Yield between batches, so that reading a long range does not delay heartbeats.
                 tokio::task::yield_now().await;
             }
             let some = self.read_batch(from, to).await?;
@@ -185,18 +185,19 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.sizes.record_purge(upto.index());
-        // Consensus would stand still until the disk has synced. Nothing relies on that: later writes follow this one, and fail if it does.
+        // Do not wait for the purge to be synced, because that would stall consensus. This is safe, because later writes are queued behind
+        // the purge and fail if it fails.
         let written = self.store.purge(to_log_position(&upto)).now_or_never();
         written.unwrap_or(Ok(())).map_err(|e| self.faults.record(e))
     }
 }
 
-/// Sizes of the entries appended since the start. They decide when a snapshot is due and how much is purged.
+/// Sizes of the entries appended since this process started. They decide when a snapshot is due and how much is purged.
 ///
-/// Memory is bounded by the number of entries in the log, which the purge limits.
+/// One size is kept per log entry, so purging the log also limits the memory used here.
 #[derive(Clone, Default)]
 pub(crate) struct EntrySizes {
-    /// For each entry: its index, and the total bytes up to it since the start of the process.
+    /// Each entry's index, with the running total of bytes that this process has appended up to and including that entry.
     sums: Arc<Mutex<VecDeque<(u64, u64)>>>,
 }
 
@@ -218,13 +219,13 @@ impl EntrySizes {
 
     fn record_purge(&self, upto: u64) {
         let mut sums = self.sums.lock();
-        // Keep one sum as the base for the entries after it.
+        // Always keep at least one running total, because the sizes of later entries are computed relative to it.
         while sums.len() > 1 && sums.front().is_some_and(|(index, _)| *index < upto) {
             sums.pop_front();
         }
     }
 
-    /// Returns the size of the entries after `index`, as far as this process appended them.
+    /// Returns the total size of the entries after `index`. Entries that were appended before this process started are not counted.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         let sums = self.sums.lock();
         let all = sums.back().map_or(0, |(_, sum)| *sum);
@@ -233,12 +234,13 @@ impl EntrySizes {
         all.saturating_sub(upto)
     }
 
-    /// Returns the lowest index from which the entries up to `upto` have at most `bytes`.
+    /// Returns the lowest index such that the entries between that index and `upto` take at most `bytes` in total.
     pub(crate) fn first_index_within_bytes(&self, upto: u64, bytes: u64) -> u64 {
         let sums = self.sums.lock();
         let end = sums.partition_point(|(i, _)| *i <= upto);
         let Some((_, sum)) = end.checked_sub(1).and_then(|last| sums.get(last)) else {
-            // Written before this process started, so their size is unknown. Only the limit on entries applies.
+            // These entries were written before this process started, so their size is unknown. Return 0, so that only the caller's limit
+            // on the number of entries applies.
             return 0;
         };
         let too_much = sum.saturating_sub(bytes);

@@ -3,8 +3,9 @@
 //! A batch of committed entries is applied to one staged view and written atomically, with the applied position and the current membership.
 //! After a crash, the tables therefore match some position of the log, never a mixture. All disk access runs on blocking threads.
 //!
-//! A small batch is first tried on the runtime's thread, because to wake another thread and be woken by it costs more than the batch. The
-//! try ends as soon as it would wait for the disk or has read too much. It leaves no trace: `apply` is pure, and nothing was written.
+//! A small batch is first tried on the runtime's thread, because switching to another thread and back costs more than applying the batch.
+//! This try is abandoned as soon as it would wait for the disk or has read too much. An abandoned try has no effect: `apply` is pure, and
+//! nothing was written.
 
 use crate::fault::FirstFailureCell;
 use crate::options::ApplyFn;
@@ -28,18 +29,20 @@ use std::sync::Arc;
 
 /// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the first reply.
 const BATCH_ENTRIES_MAX: usize = 128;
-/// Maximum size of the entries per batch, for the same reasons.
+/// Maximum total size of the entries in a batch. It limits the memory for staged changes, and the delay before the first reply.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum size of a batch that is tried in place: some tens of commands, which take less than 0.2 ms.
+/// Maximum size of a batch that may be applied directly on the consensus thread. It equals a few dozen commands, which take less than 0.2
+/// ms.
 const INLINE_APPLY_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of records that it may read. A small command can change many records, but not without reading them.
+/// Maximum number of records that a batch may read when it is applied on the consensus thread. This also bounds the writes, because a
+/// command must read a record to change it.
 const INLINE_APPLY_READS_MAX: usize = 256;
 
-/// A snapshot in openraft's hands, which does not look into it.
+/// Handle to a snapshot. openraft passes it around without inspecting it.
 pub(crate) enum SnapshotData {
     /// A stored snapshot of this node, for reading.
     Stored(Arc<dyn SnapshotReader>),
-    /// A complete and verified snapshot of a peer, for installation.
+    /// A complete and verified snapshot that was received from a peer, ready to be installed.
     Received(Box<dyn ReceivedSnapshot>),
 }
 
@@ -55,7 +58,7 @@ pub(crate) struct StateMachine {
     members: Members,
 }
 
-/// Committed entries, and for each the proposer that waits for its replies.
+/// A batch of committed entries. An entry has a responder if a proposer on this node is waiting for its replies.
 #[derive(Default)]
 struct Batch {
     entries: Vec<LogEntry>,
@@ -87,7 +90,8 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Reads the applied position and the members, at the start and after the tables were replaced.
+    /// Reads the last applied log position and the cluster's members from the tables. It is called at startup, and whenever the tables have
+    /// been replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
         let applied = self.views.state_store().applied_state().map_err(|e| self.faults.record(e))?;
         self.members = decode_applied_members(&applied).map_err(|e| self.faults.record(e))?;
@@ -129,7 +133,7 @@ impl StateMachine {
         self.publish_removed_members();
         // Publish the position and the effects before the proposers get their replies.
         self.board.applied.send_replace(AppliedPosition { index: done.last.index(), term: log_id_term(&done.last) });
-        // Without receivers, the effects are not needed.
+        // Ignore a send error. It means that there are no subscribers, so nobody needs the effects.
         let _ = self.board.effects.send(done.effects.into());
         for (responder, replies) in batch.responders.into_iter().zip(done.replies) {
             if let Some(responder) = responder {
@@ -139,7 +143,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Stages a batch if that is quick. The second try, on a blocking thread, reports errors and panics.
+    /// Tries to compute a batch's changes on the current thread. Returns `None` if that would take too long, fails or panics. The caller
+    /// then retries on a blocking thread, which reports any error or panic.
     fn try_stage_on_current_thread(&self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
         if batch.bytes > INLINE_APPLY_BYTES_MAX {
             return None;
@@ -201,7 +206,7 @@ fn stage_entries(
     Ok((staged.into_changes(), done))
 }
 
-/// Writes the changes of a batch, with its position.
+/// Writes a batch's changes to the tables, together with the new applied position.
 fn write_batch(
     views: &TablesWithSharedView,
     (changes, done): (Changes, AppliedBatch),
@@ -303,7 +308,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Copies a stored snapshot so that it can be installed. After a crash a snapshot may be ahead of the tables, which are not synced.
+/// Copies one of this node's own snapshots so that it can be installed. This is needed after a crash, when the snapshot can be newer than
+/// the tables, because writes to the tables are not synced.
 fn copy_snapshot(
     snapshots: &dyn Snapshots,
     reader: &dyn SnapshotReader,

@@ -1,6 +1,7 @@
 //! Replica options and their checks.
 //!
-//! The network, the clock, the random seed and `apply` are options too, so that the simulation can run the real replica with its own.
+//! The network, the clock, the random seed and `apply` are options too, so that the simulation can run the real replica with simulated
+//! versions of them.
 
 use crate::error::{FatalError, RaftError};
 use crate::membership::enroll::KeyHolder;
@@ -17,7 +18,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Source of leader time. This crate reads no wall clock itself.
+/// The clock that the leader uses to timestamp log entries. This crate reads no wall clock itself.
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// State machine: applies one log entry to the tables.
@@ -29,15 +30,21 @@ pub type FatalHook = Arc<dyn Fn(&FatalError) + Send + Sync>;
 /// Exit code after a replica failure: "internal software error" in `sysexits.h`.
 pub const FATAL_EXIT_CODE: i32 = 70;
 
-/// Default heartbeat interval. Heartbeats, and the timer that consensus derives from them, are most of the work of an idle node.
+/// Default heartbeat interval. Most of an idle node's work comes from heartbeats and from the Raft timer that is derived from this
+/// interval.
 pub const HEARTBEAT_MS_DEFAULT: u64 = 75;
 /// Default bounds of the election timeout.
 ///
-/// A follower waits for the lease (the upper bound) and then for its own random timeout. So an election begins 750 to 1000 ms after the
-/// last heartbeat, in half of all cases before 850 ms, and takes some tens of milliseconds. Ten heartbeats fit into this time, as in etcd,
-/// while on two busy cores single heartbeats are late by 100 ms and more. A follower that missed them all deposes no leader, because
-/// pre-vote requires that a majority missed them. The range keeps two followers from becoming candidates at once, which would cost another
-/// timeout. On a busy machine, all these times grow up to fourfold (`election.rs`).
+/// A follower first waits for the leader's lease to expire, which takes as long as the upper bound. Then it waits for its own random
+/// timeout. So an election begins 750 to 1000 ms after the last heartbeat (before 850 ms in half of all cases), and takes some tens of
+/// milliseconds.
+///
+/// Ten heartbeats fit into this wait, as in etcd. The margin is needed because, on two busy cores, a heartbeat can be late by 100 ms or
+/// more. A single follower that missed all ten heartbeats cannot depose the leader, because the pre-vote succeeds only if a majority missed
+/// them.
+///
+/// The timeout is random so that two followers do not become candidates at once, which would cost another timeout. On a busy machine, all
+/// these times grow up to fourfold (`election.rs`).
 pub const ELECTION_TIMEOUT_MS_DEFAULT: Range<u64> = 250..500;
 
 /// Replica options, created by [`Options::new`] and then changed field by field.
@@ -50,49 +57,57 @@ pub struct Options {
     pub peer_advertise: String,
     /// Address of this node for clients. It is part of the membership, so that every node can direct clients to the leader.
     pub client_advertise: String,
-    /// Name of this node for people. It is part of the membership, too.
+    /// Human-readable name of this node. It is stored in the cluster's membership.
     pub name: String,
-    /// Peer addresses of all initial members, the same set on each. Ignored if the data folder belongs to a cluster.
+    /// Peer addresses of all initial members. Every initial member must be given the same set. Ignored if the data folder already belongs
+    /// to a cluster.
     pub initial_cluster: Vec<String>,
-    /// Peer addresses of members of an existing cluster that this new node joins as a learner. Excludes `initial_cluster`.
+    /// Peer addresses through which this new node joins an existing cluster, as a learner. Cannot be combined with `initial_cluster`.
     pub join: Vec<String>,
-    /// Joins the cluster of the initial members if it exists already. Otherwise that is an error: the node had data and has lost it.
+    /// Whether this node may join if the initial members have already formed their cluster. If `false`, an existing cluster is an error,
+    /// because it means that this node has lost its data.
     pub rejoin: bool,
-    /// Gives the cluster key to nodes that do not have it. Without one, they are refused.
+    /// Gives the cluster key to nodes that do not have the key. If this is `None`, such nodes are rejected.
     pub key_holder: Option<Arc<dyn KeyHolder>>,
     /// Clock for the timestamp of each entry.
     pub clock: Clock,
     /// Seed of the random election timeouts; random by default. The simulation sets it, to replay a run.
     pub seed: u64,
-    /// [`apply_entry`] by default. The simulation passes faulty ones, which its checks must detect.
+    /// The function that applies a log entry; [`apply_entry`] by default. The simulation passes deliberately faulty functions, to test that
+    /// its checks detect them.
     pub apply: ApplyFn,
     /// Called once after a fatal failure. By default it logs the failure and exits with [`FATAL_EXIT_CODE`].
     pub on_fatal: FatalHook,
     /// Heartbeat interval of the leader.
     pub heartbeat_ms: u64,
-    /// Lower bound of the random time that a follower waits, after the lease has expired, before it asks for votes.
+    /// After the leader's lease has expired, a follower waits for a random time before it asks for votes. This is the minimum of that time.
     pub election_timeout_ms_min: u64,
-    /// Upper bound of that time. It is also the length of the lease, which starts at the leader's last message.
+    /// Upper bound of the random time that a follower waits before it asks for votes. It is also the length of the leader's lease, which
+    /// starts at the leader's last message.
     pub election_timeout_ms_max: u64,
     /// Entries between two snapshots. An entry holds up to 1024 commands.
     pub snapshot_entries: u64,
-    /// Log bytes between two snapshots, if reached before `snapshot_entries`.
+    /// Number of bytes written to the log that triggers a snapshot, even if `snapshot_entries` is not reached yet.
     pub snapshot_bytes: u64,
-    /// Entries kept in the log before a snapshot, so that a node that was briefly down can catch up without one.
+    /// Number of log entries to keep even though a snapshot already covers them. They let a node that was briefly down catch up without
+    /// receiving a snapshot.
     pub log_keep_entries: u64,
-    /// Limit of the size of these entries.
+    /// Maximum total size of the entries that `log_keep_entries` keeps in the log.
     pub log_keep_bytes: u64,
     /// Maximum number of commands in the proposal queue; more are rejected as overloaded.
     pub queue_items_max: usize,
     /// Maximum size of the commands in the proposal queue.
     pub queue_bytes_max: usize,
-    /// Maximum number of entries proposed and not yet applied. More hide the disk latency; fewer make larger groups.
+    /// Maximum number of entries proposed and not yet applied. A higher limit hides disk latency. A lower limit packs more commands into
+    /// each entry.
     pub in_flight_entries_max: usize,
-    /// Approximate maximum number of client commands proposed and not yet applied, which is what a new command may have to wait for. Calls
-    /// with many commands are split into parts of half this size. A higher limit raises the throughput to distant peers (512 every 10 ms
-    /// are 51,000 a second). A lower one shortens the wait of small clients behind large ones.
+    /// Approximate maximum number of client commands that are proposed and not yet applied. A new command may have to wait for this many
+    /// others. Calls with many commands are split into parts of half this size. A higher limit raises the throughput with distant peers:
+    /// with a round trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time that a client with few
+    /// commands waits behind busy clients.
     pub in_flight_items_max: usize,
-    /// Proposal timeout. After it the outcome is reported as unknown, or as overloaded if the command was still in the queue.
+    /// Timeout for a proposed command. When it expires, the caller gets an `Overloaded` error if the command was still in the queue, and
+    /// otherwise an `Unknown` error.
     pub propose_timeout_ms: u64,
     /// Timeout of a read barrier.
     pub read_timeout_ms: u64,
@@ -116,7 +131,7 @@ impl Options {
             rejoin: false,
             key_holder: None,
             clock,
-            // The standard library has no other source of random numbers.
+            // Use the hasher's random keys, because the standard library has no other source of random numbers.
             seed: RandomState::new().hash_one(0),
             apply: apply_entry,
             on_fatal: Arc::new(log_and_exit),
@@ -139,7 +154,7 @@ impl Options {
     /// Checks the options before anything is opened.
     ///
     /// # Errors
-    /// An option is invalid. The error names it and says what is expected.
+    /// Fails if an option is invalid. The error names the option and says what is expected.
     pub fn validate(&self) -> Result<(), RaftError> {
         let bad = |option, problem: &str| Err(RaftError::Option { option, problem: problem.to_owned() });
         for (option, address) in
@@ -184,7 +199,8 @@ pub(crate) fn check_address(option: &'static str, address: &str) -> Result<(), R
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0) => {}
         _ => return bad("has no host or no port"),
     }
-    // Each dial uses the address as the authority of a URI. One that does not parse would fail forever.
+    // Check that the address is valid as the authority of a URI, because every connection attempt uses it that way and would otherwise
+    // fail.
     match format!("http://{address}").parse::<tonic::transport::Uri>() {
         Ok(uri) if uri.authority().is_some_and(|a| a.as_str() == address) => Ok(()),
         _ => bad("is not a network address"),
@@ -206,7 +222,7 @@ fn log_and_exit(fatal: &FatalError) {
     // Logs may go to a file or a collector, so write to the terminal too.
     #[allow(clippy::print_stderr, reason = "the process is about to exit")]
     {
-        // A closed stderr is not an error.
+        // Ignore a write error, because stderr may be closed.
         let _ = writeln!(std::io::stderr(), "fatal: {fatal}");
     }
     std::process::exit(FATAL_EXIT_CODE);

@@ -5,16 +5,16 @@
 use crate::error::ProposeError;
 use tokio::sync::{mpsc, oneshot};
 
-/// The index that the tables must reach; `None` for an empty log.
+/// The log index that must be applied before a read may proceed. `None` if the log is empty.
 pub(crate) type ReadIndex = Option<u64>;
 
 pub(crate) type Waiter = oneshot::Sender<Result<ReadIndex, ProposeError>>;
 
-/// Maximum number of reads that wait for the next round; more are rejected.
+/// Maximum number of reads that wait for the next quorum round. Further reads are rejected.
 pub(crate) const WAITING_READS_MAX: usize = 16 * 1024;
 
-/// Queues of reads that wait for a round. If this node is not the leader, its own reads ask the leader. Reads of peers never do, or two
-/// nodes that each take the other for the leader would wait for each other.
+/// Queues of reads that wait for a quorum round. A follower forwards the requests in `own` to the leader. It never forwards the requests in
+/// `peers`, because two nodes that each believe the other to be the leader would then wait for each other.
 pub(crate) struct ReadQueues {
     pub(crate) own: mpsc::Sender<Waiter>,
     pub(crate) peers: mpsc::Sender<Waiter>,

@@ -17,11 +17,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Pause between two tries of a node to catch up.
+/// Pause between two checks of whether this node has caught up with the leader.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
 
 impl ReadReceivers {
-    /// Starts the tasks that run rounds until the replica stops.
+    /// Starts the tasks that run quorum rounds for the queued reads until the replica stops.
     pub(crate) fn start(self, core: &Arc<RaftGroup>) {
         core.tasks.spawn(serve_read_index_requests(core.clone(), self.own, true));
         core.tasks.spawn(serve_read_index_requests(core.clone(), self.peers, false));
@@ -45,7 +45,8 @@ pub(crate) async fn read_barrier(core: &RaftGroup) -> Result<(), ProposeError> {
     }
 }
 
-/// See [`crate::Replica::wait_caught_up`]. A barrier alone shows only that this node reaches the leader: the log may not have grown.
+/// See [`crate::Replica::wait_caught_up`]. It also waits for a message from the leader. A read barrier is not enough: if the log has not
+/// grown, the barrier succeeds even though the leader cannot reach this node.
 pub(crate) async fn catch_up(core: &RaftGroup) {
     let is_reached = || core.is_leader() || core.leader_contacts.load(Ordering::Relaxed) > 0;
     while !is_reached() || read_barrier(core).await.is_err() {
@@ -89,20 +90,21 @@ async fn serve_read_index_requests(core: Arc<RaftGroup>, mut waiting: mpsc::Rece
             taken = waiting.recv_many(&mut waiters, WAITING_READS_MAX) => if taken == 0 { return },
             () = core.stop.cancelled() => return,
         }
-        // Reads that arrive from here on wait for the next round, because this one may have begun before them.
+        // Reads that arrive from here on wait for the next quorum round, because a round is valid only for reads that began before it.
         let answer = tokio::select! {
             answer = obtain_read_index(&core, forward) => answer,
             () = core.stop.cancelled() => return,
         };
         for waiter in waiters.drain(..) {
-            // The reader may have given up.
+            // Ignore a send error, because the reader may have stopped waiting.
             let _ = waiter.send(answer.clone());
         }
     }
 }
 
-/// Asks the leader, and asks again when the role changes. A leader that hangs or is partitioned never answers, and every read of this node
-/// would wait until the timeout. A repeated round still begins after the call.
+/// Asks the leader for the read index, and asks again whenever this node's role or its leader changes. Otherwise a hung or partitioned
+/// leader would block every read on this node until the timeout. Asking again is safe, because the new quorum round also begins after the
+/// reads arrived.
 async fn obtain_read_index(core: &RaftGroup, forward: bool) -> Result<ReadIndex, ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let mut roles = core.roles.subscribe();
@@ -127,7 +129,7 @@ async fn request_read_index(core: &RaftGroup, role: &Role, forward: bool) -> Res
             return request_read_index_from_leader(core, leader).await;
         }
     }
-    // Always a new quorum round. The leader lease is never used for reads.
+    // Always start a new quorum round. The leader lease is never used for reads.
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let fresh = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
     match core.raft.get_read_linearizer(fresh).await {

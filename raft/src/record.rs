@@ -4,8 +4,8 @@
 //! entry = length of the header u16 little-endian | header (envelope of kind LogEntry) | commands (envelope of kind Entry, or nothing)
 //! ```
 //!
-//! The header contains its own checksum and that of the commands. All members store and send the same bytes. They are checked once on
-//! receipt, and again whenever they are read from disk.
+//! The header contains its own checksum and the checksum of the commands. All members store and send the same bytes. They are checked once
+//! on receipt, and again whenever they are read from disk.
 
 use crate::types::{
     EncodedCommands, LogEntry, LogId, MemberInfo, Membership, Payload, StoredMembership, Vote, log_id, log_id_term,
@@ -18,21 +18,22 @@ use sched_storage::LogPosition;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum size of an entry's record: the largest envelope of commands and the largest header.
+/// Maximum size of an encoded log entry: the maximum size of the encoded commands plus the maximum size of the header.
 pub(crate) const ENTRY_RECORD_BYTES_MAX: usize = RECORD_BYTES_MAX + 2 + u16::MAX as usize;
-/// Maximum number of members of a cluster, including learners. Limits the size of a membership and so of the header that contains it.
+/// Maximum number of cluster members, including learners. This limit bounds the size of a log entry's header, which can contain the member
+/// list.
 pub(crate) const MEMBERS_MAX: usize = 64;
-/// Maximum number of removed members that are remembered. They are written with each batch of the tables, and a cluster seldom replaces a
-/// node.
+/// Maximum number of removed members that are remembered. The list is kept short, because it is stored with every write to the tables, and
+/// a cluster seldom replaces a node.
 const REMOVED_MEMBERS_MAX: usize = 256;
 
 /// Why bytes are not a valid record.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum RecordError {
-    /// Shorter than its length field says.
+    /// The record is shorter than its length field says.
     #[error("the record of {0} bytes is cut off")]
     CutOff(usize),
-    /// Larger than any entry.
+    /// The record exceeds the maximum size of a log entry.
     #[error("{0} bytes exceed the limit of {ENTRY_RECORD_BYTES_MAX}")]
     TooLong(usize),
     /// The header is damaged.
@@ -61,21 +62,21 @@ enum BodyV1 {
     Membership(MembershipV1),
 }
 
-/// Version 1 of a membership.
+/// The cluster's membership, in version 1 of the storage format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct MembershipV1 {
     /// The voters; several sets during a joint consensus.
     configs: Vec<Vec<u64>>,
-    /// All members, voters and learners.
+    /// All members, both voters and learners.
     nodes: Vec<(u64, MemberInfo)>,
 }
 
-/// The members as of an applied entry.
+/// The cluster's members at the time when a given log entry was applied.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Members {
-    /// The current ones.
+    /// The current members.
     pub(crate) current: StoredMembership,
-    /// Ids of removed ones, the newest last. They tell a removed node from one that this node does not know yet.
+    /// Ids of removed members, newest last. They distinguish a removed node from a new member that this node does not know yet.
     pub(crate) removed: Vec<u64>,
 }
 
@@ -91,10 +92,10 @@ impl Members {
     }
 }
 
-/// Version 1 of the members that are stored with the tables.
+/// Version 1 of the format in which the cluster's members are stored with the tables.
 #[derive(Serialize, Deserialize)]
 struct MembersV1 {
-    /// Record of the entry that set the current ones.
+    /// The encoded log entry that set the current members.
     entry: Vec<u8>,
     removed: Vec<u64>,
 }
@@ -113,7 +114,7 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
     let (body, commands) = match payload {
         EntryPayload::Blank => (BodyV1::Blank, &nothing),
         EntryPayload::Normal(EncodedCommands(bytes)) => {
-            // The proposer keeps entries far below 4 GiB.
+            // The length always fits into a `u32`, because the proposer keeps entries far below 4 GiB.
             let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
             (BodyV1::Commands { len, crc: crc32c::crc32c(bytes) }, bytes)
         }
@@ -176,17 +177,17 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
     Ok(new_vote(term, node, committed))
 }
 
-/// Returns openraft's type of a vote.
+/// Creates an openraft `Vote`.
 pub(crate) fn new_vote(term: u64, node: u64, committed: bool) -> Vote {
     if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) }
 }
 
-/// Returns storage's type of a log position. A term has one leader, so the node is not needed.
+/// Converts an openraft log id to the position type that storage uses. `node` is left at 0, because the term already identifies the leader.
 pub(crate) fn to_log_position(id: &LogId) -> LogPosition {
     LogPosition { term: log_id_term(id), node: 0, index: id.index() }
 }
 
-/// Returns openraft's type of a log position.
+/// Converts a stored log position to an openraft log id.
 pub(crate) fn to_log_id(position: &LogPosition) -> LogId {
     log_id(position.term, position.index)
 }
@@ -243,7 +244,7 @@ fn membership_from_v1(membership: MembershipV1) -> Result<Membership, RecordErro
     }
     let configs: Vec<BTreeSet<u64>> = membership.configs.into_iter().map(BTreeSet::from_iter).collect();
     let nodes = BTreeMap::from_iter(membership.nodes);
-    // Only foreign bytes can contain voters without addresses. openraft would panic on them later.
+    // Reject voters that have no address, because openraft would panic on them later. This code never writes such a membership itself.
     Membership::new(configs, nodes).map_err(|e| RecordError::Membership(e.to_string()))
 }
 

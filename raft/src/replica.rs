@@ -1,7 +1,7 @@
 //! The public API: one replica of the log and of the tables.
 //!
-//! [`Replica::start`] connects storage, network and openraft, and starts the background tasks. Most other methods delegate to the module of
-//! their topic, so that callers never see a type of openraft.
+//! [`Replica::start`] connects storage, network and openraft, and starts the background tasks. Most other methods delegate to a dedicated
+//! module, so that callers never see an openraft type.
 
 use crate::core::{Raft, RaftGroup};
 use crate::error::{ProposeError, RaftError};
@@ -45,7 +45,7 @@ use tonic::service::interceptor::InterceptedService;
 
 /// The only Raft group, for now.
 const GROUP: u32 = 0;
-/// Time for a replica's tasks to end at shutdown.
+/// How long to wait at shutdown for the replica's background tasks to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A replica of the log and of the tables. Clones share it.
@@ -62,7 +62,7 @@ impl Replica {
     /// [`watch_bootstrap_state`](Self::watch_bootstrap_state) and [`watch_role`](Self::watch_role).
     ///
     /// # Errors
-    /// An option is invalid, or the data folder cannot be used.
+    /// Fails if an option is invalid, or the data folder cannot be used.
     pub async fn start(data: impl Storage + 'static, options: Options) -> Result<Self, RaftError> {
         options.validate()?;
         let data: Arc<dyn Storage> = Arc::new(data);
@@ -113,7 +113,8 @@ impl Replica {
         proposer::propose(&self.core, ProposalSource::Internal, items).await
     }
 
-    /// Proposes the leader's own commands with the next entry, but within `delay`. They keep their place before later ones.
+    /// Proposes the leader's own commands without triggering a log entry at once. They join the next entry that is proposed anyway, or get
+    /// their own entry after `delay`. They stay ahead of the leader's later commands.
     pub async fn propose_within_delay(
         &self,
         delay: Duration,
@@ -127,7 +128,7 @@ impl Replica {
         answers.await
     }
 
-    /// Ends the delay of all commands of [`propose_within_delay`](Self::propose_within_delay).
+    /// Immediately proposes all commands that [`propose_within_delay`](Self::propose_within_delay) is holding back.
     pub fn flush_delayed_proposals(&self) {
         self.core.queue.flush();
     }
@@ -138,20 +139,22 @@ impl Replica {
     /// begins after the call, so it also proves that the leader was not deposed before the call.
     ///
     /// # Errors
-    /// There is no leader, or it could not confirm its leadership in time.
+    /// Fails if there is no leader, or the leader could not confirm its leadership in time.
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         reads::read_barrier(&self.core).await
     }
 
-    /// Waits until a leader has reached this node since its start, and its tables hold everything that was acknowledged until then.
+    /// Waits until this node has had its first contact with a leader since startup, and has applied every write acknowledged up to that
+    /// point.
     pub async fn wait_caught_up(&self) {
         reads::catch_up(&self.core).await;
     }
 
-    /// Waits until a quorum confirms, in a round that begins after the call, that this node leads. The tables may lag behind.
+    /// Waits until a quorum confirms that this node is the leader. Only a round of confirmations that begins after this call counts. When
+    /// the call returns, the tables may still lag behind the log.
     ///
     /// # Errors
-    /// This node does not lead, or could not confirm it in time.
+    /// Fails if this node is not the leader, or no quorum confirmed its leadership in time.
     pub async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         reads::confirm_leadership(&self.core).await
     }
@@ -161,19 +164,19 @@ impl Replica {
         self.core.views.state_store().view()
     }
 
-    /// Returns the view of this node's current tables that all callers share until the next entries are applied. It is cheaper than
-    /// [`view`](Self::view) for records that each call needs, but slower for scans: what a scan learns of deleted entries helps only later
-    /// views.
+    /// Returns a view of this node's current tables. All callers share the same view until more entries are applied. It is cheaper than
+    /// [`view`](Self::view) for reading records that every call needs. It is slower for scans: a scan notes which deleted entries can be
+    /// skipped, but only views created afterwards benefit from that.
     pub fn shared_view(&self) -> StateView {
         self.core.views.shared_view()
     }
 
-    /// Returns a watch of this node's role and the leader.
+    /// Returns a watch channel that reports this node's role and the current leader.
     pub fn watch_role(&self) -> watch::Receiver<Role> {
         self.core.roles.subscribe()
     }
 
-    /// Returns a watch of the bootstrap progress.
+    /// Returns a watch channel that reports the bootstrap progress.
     pub fn watch_bootstrap_state(&self) -> watch::Receiver<BootstrapState> {
         self.core.bootstrap.subscribe()
     }
@@ -181,7 +184,7 @@ impl Replica {
     /// Waits until the node belongs to a cluster.
     ///
     /// # Errors
-    /// The bootstrap failed, the replica stopped, or the timeout expired.
+    /// Returns an error if the bootstrap failed, the replica stopped, or the timeout expired.
     pub async fn wait_bootstrapped(&self, timeout: Duration) -> Result<(), RaftError> {
         let mut bootstrap = self.core.bootstrap.subscribe();
         let ended = bootstrap.wait_for(|bootstrap| !matches!(bootstrap, BootstrapState::Waiting { .. }));
@@ -198,12 +201,13 @@ impl Replica {
         }
     }
 
-    /// Waits until this node learns that it was removed from the cluster. The removal is final: the owner must stop the node.
+    /// Waits until this node learns that it was removed from the cluster. The removal is final, so the caller must then stop the node.
     pub async fn wait_removed(&self) {
         self.core.removed.cancelled().await;
     }
 
-    /// Whether this leader's committed membership lacks a node. A node that is still being added counts as a member.
+    /// Whether `node` is missing from the committed membership. The result is reliable only on the leader. A node that is still being added
+    /// counts as a member.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.core.is_removed(node.0)
     }
@@ -223,7 +227,7 @@ impl Replica {
         self.core.is_membership_current()
     }
 
-    /// Whether a node is a member, and has the member's key.
+    /// Whether `node` is a member and its key matches the key stored for that member.
     pub fn is_member(&self, node: &Peer) -> bool {
         self.core.member_key(node.node) == Some(node.key)
     }
@@ -262,8 +266,8 @@ impl Replica {
         metrics
     }
 
-    /// Subscribes to the effects of each batch applied on this node. A slow receiver misses some, which is harmless: effects are only
-    /// hints.
+    /// Subscribes to the effects of each batch applied on this node. A slow receiver misses some effects, which is harmless: effects are
+    /// only hints.
     pub fn subscribe_to_effects(&self) -> broadcast::Receiver<Arc<[LeaderHint]>> {
         self.core.board.effects.subscribe()
     }
@@ -271,7 +275,7 @@ impl Replica {
     /// Transfers leadership to another voter before a clean shutdown. Does nothing if this node does not lead.
     ///
     /// # Errors
-    /// No voter took over within `timeout`.
+    /// Fails if no voter took over within `timeout`.
     pub async fn transfer_leadership(&self, timeout: Duration) -> Result<(), RaftError> {
         transfer::transfer_leadership(&self.core, timeout).await
     }
@@ -281,28 +285,28 @@ impl Replica {
     /// The node must first reply at this address under its own id.
     ///
     /// # Errors
-    /// This node does not lead, the address belongs to another node, or the change was not committed.
+    /// Fails if this node is not the leader, the address belongs to another node, or the change was not committed.
     pub async fn add_learner(&self, node: NodeId, peer_address: String) -> Result<(), RaftError> {
         join::add_or_update_member(&self.core, node.0, &peer_address, self.core.member_key(node.0)).await
     }
 
-    /// Replaces the set of voters. Each must be a member already. Former voters stay as learners.
+    /// Replaces the set of voters. Each new voter must be a member already. Former voters stay as learners.
     ///
     /// # Errors
-    /// This node does not lead, a node is not a member, or the change was not committed.
+    /// Fails if this node is not the leader, a node is not a member, or the change was not committed.
     pub async fn change_voters(&self, voters: Vec<NodeId>) -> Result<(), RaftError> {
         join::change_voters(&self.core, &voters, true).await
     }
 
-    /// Changes the voters, and removes those that lose their vote from the cluster in the same change.
+    /// Replaces the set of voters. Former voters are removed from the cluster in the same change.
     ///
     /// # Errors
-    /// As [`change_voters`](Self::change_voters).
+    /// Fails in the same cases as [`change_voters`](Self::change_voters).
     pub async fn replace_voters(&self, voters: Vec<NodeId>) -> Result<(), RaftError> {
         join::change_voters(&self.core, &voters, false).await
     }
 
-    /// Whether a change of voters is half done, so that both the old and the new ones vote (joint consensus).
+    /// Whether a change of voters is half done, so that both the old and the new set of voters take part in decisions (joint consensus).
     pub fn is_joint_consensus(&self) -> bool {
         self.core.membership().membership().get_joint_config().len() > 1
     }
@@ -310,17 +314,17 @@ impl Replica {
     /// Removes a node from the cluster for good: its id is never used again.
     ///
     /// # Errors
-    /// This node does not lead, the node is not a member or is the only voter, or the change was not committed.
+    /// Fails if this replica is not the leader, `node` is not a member or is the only voter, or the change was not committed.
     pub async fn remove(&self, node: NodeId) -> Result<(), RaftError> {
         join::remove(&self.core, node).await
     }
 
-    /// Builds a snapshot that holds at least everything applied so far, and returns it. The log up to it may then be purged.
+    /// Builds and returns a snapshot that holds at least everything applied so far. The log entries that it covers may then be purged.
     ///
-    /// It stays on disk until the reader is dropped. Returns `None` if nothing was applied yet.
+    /// The snapshot stays on disk until the returned reader is dropped. Returns `None` if nothing was applied yet.
     ///
     /// # Errors
-    /// The replica stopped.
+    /// Fails if the replica has stopped.
     pub async fn snapshot_now(&self) -> Result<Option<Arc<dyn SnapshotReader>>, RaftError> {
         let applied = self.core.board.applied().index;
         if applied == 0 {
@@ -328,12 +332,13 @@ impl Replica {
         }
         let mut metrics = self.core.raft.data_metrics();
         loop {
-            // Read before the trigger: a snapshot that is ready at once would otherwise never count as new.
+            // Read the current snapshot's id before triggering a new snapshot. Otherwise the loop below would miss a snapshot that finishes
+            // at once.
             let before = metrics.borrow_and_update().snapshot;
             if before.is_some_and(|id| id.index() >= applied) {
                 return Ok(self.core.snapshots.newest());
             }
-            // Repeated, because a snapshot that was already in progress may be too old.
+            // Trigger a snapshot in every iteration, because a snapshot that was already in progress may be too old.
             self.core.raft.trigger().snapshot().await.map_err(|e| RaftError::Stopped(e.to_string()))?;
             while metrics.borrow_and_update().snapshot == before {
                 metrics.changed().await.map_err(|_| shutdown_error())?;
@@ -386,8 +391,9 @@ fn shutdown_error() -> RaftError {
 
 /// Builds a snapshot if the tables are ahead of the log.
 ///
-/// A leader applies entries that the other members have synced, before its own disk has. A power cut may thus lose the end of its log but
-/// not of its tables. openraft then continues the log after the applied entries, which requires a snapshot up to there.
+/// A leader may apply entries that other members have synced before it has synced them itself. After a power cut, such entries can be
+/// missing from its log although the tables contain their changes. openraft then continues the log after the applied entries, which
+/// requires a snapshot that covers them.
 fn snapshot_if_tables_ahead(group: &RaftGroupStorage) -> Result<(), StorageError> {
     let last = group.log.last_entry()?.map(|(index, _)| index);
     let last = last.max(group.log.last_purged_position().map(|purged| purged.index));
@@ -469,7 +475,8 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
     let (step, call_ms) = (options.election_timeout_ms_min, options.election_timeout_ms_max);
     let config = Config {
         cluster_name: "sched".to_owned(),
-        // `election.rs` has the timers. These three remain as the longest time for a heartbeat, for a vote, and without a quorum.
+        // Disable openraft's timers, because `election.rs` replaces them. The three durations below serve only as upper limits: for a
+        // heartbeat call, for a vote call, and for the time that a leader goes without a quorum.
         enable_tick: false,
         enable_elect: false,
         heartbeat_interval: step * u64::from(TIMEOUT_FACTOR_MAX),
@@ -477,14 +484,16 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         election_timeout_max: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX) + 1,
         // A follower that has just acknowledged entries needs no heartbeat.
         heartbeat_min_interval: Some(options.heartbeat_ms * 2 / 3),
-        // `watch::limit_log_size` triggers snapshots and purges, by bytes as well as by entries.
+        // Disable openraft's own snapshots and purges, because `watch::limit_log_size` triggers both, based on the log's bytes and entry
+        // count.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // A follower gets a snapshot only if the log it needs was purged, not because it lags.
         replication_lag_threshold: u64::MAX,
         max_payload_entries: 256,
         backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
-        // A restarted node waits for the next election: it must not continue to lead under a lease that it has forgotten.
+        // A leader that restarts must wait for the next election instead of continuing to lead, because it no longer knows the state of its
+        // leader lease.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms * 2),
         ..Config::default()
@@ -513,7 +522,7 @@ pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
             voter: voters.contains(node),
             reachable: if own { Some(true) } else { reachable },
             lag_entries: lag_entries(matched, metrics.last_log_index),
-            // A new leader does not know what a silent member has.
+            // Report this only for reachable members, because a new leader does not know which entries an unreachable member has.
             needs_snapshot: !own && reachable == Some(true) && matched < purged,
             refuses: core.peers.refusals.reason(*node),
         }
@@ -521,8 +530,8 @@ pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
     membership.nodes().map(member).collect()
 }
 
-/// Returns how far a member is behind. The index of an entry does not say how many there are: the log of a restored cluster begins at a
-/// very high one.
+/// Returns how many entries a member is behind, or `None` if either index is unknown. An unknown `matched` must not count as 0, because the
+/// log of a restored cluster begins at a very high index.
 fn lag_entries(matched: Option<u64>, last: Option<u64>) -> Option<u64> {
     Some(last?.saturating_sub(matched?))
 }

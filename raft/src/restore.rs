@@ -1,4 +1,4 @@
-//! Makes restored tables the state of a new cluster.
+//! Turns tables restored from a backup into the initial state of a new cluster.
 //!
 //! A backup has tables but no log. This module adds what Raft needs to start from them: a membership, a snapshot and a vote.
 
@@ -8,16 +8,17 @@ use sched_storage::{AppliedState, LogPosition, RaftGroupStorage, Storage, Storag
 use sched_trust::KeyHash;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Addresses until the node starts, which then enters its own.
+/// Placeholder for the restored node's addresses. The node replaces it with its real addresses when it starts.
 const PLACEHOLDER_ADDRESS: &str = "localhost:1";
 
-/// Makes this node the only member of a new cluster with the state in its tables. `key` is the node's own key.
+/// Makes this node the only member of a new cluster that starts from the state in the node's tables. `key` is the node's own key.
 ///
-/// The log of the new cluster begins at `index`, or after the last applied entry if that is later, and in a later term. So no attempt token
-/// or session id of this state is used twice.
+/// The log of the new cluster begins at `index`, or after the last applied entry if that is later. Its first term is higher than the last
+/// applied entry's term. Attempt tokens and session ids derive from log positions, so the new cluster cannot reuse a token or id from the
+/// restored state.
 ///
 /// # Errors
-/// The folder belongs to a cluster already, or cannot be written.
+/// Fails if the data folder belongs to a cluster already, or cannot be written.
 pub async fn create_cluster_from_restore(
     data: &dyn Storage,
     group: &RaftGroupStorage,
@@ -43,7 +44,7 @@ pub async fn create_cluster_from_restore(
     let members = Members { current: StoredMembership::new(Some(to_log_id(&begin)), membership), removed: Vec::new() };
     let applied = AppliedState { last: Some(begin), membership: encode_members(&members) };
     group.state.write(Vec::new(), &applied)?;
-    // The log is empty, so consensus needs a snapshot up to here.
+    // Build a snapshot, because the log is empty and Raft needs a snapshot that covers the applied position.
     group.snapshots.build()?;
     group.log.save_vote(encode_vote(&Vote::new(begin.term, node))).await?;
     data.set_cluster(cluster)

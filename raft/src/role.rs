@@ -1,6 +1,6 @@
 //! Roles, members and metrics, as seen by one node.
 //!
-//! These are plain values, so that other crates need no types of openraft. On a partitioned node they can be outdated.
+//! These are plain values, so that other crates need no openraft types. On a partitioned node the values can be outdated.
 
 use sched_core::NodeId;
 
@@ -22,8 +22,8 @@ pub struct Role {
     pub term: u64,
     /// Leader of this term, if known.
     pub leader: Option<Leader>,
-    /// This node leads `term` and has applied the blank entry of that term. Its tables then hold everything acknowledged before, so leader
-    /// duties may run.
+    /// Whether this node is the leader in `term` and has applied the blank entry that begins the term. Its tables then hold every write
+    /// acknowledged earlier, so the leader's duties may run.
     pub leading: bool,
 }
 
@@ -32,21 +32,23 @@ pub struct Role {
 pub struct Member {
     /// Node id.
     pub node: NodeId,
-    /// Name, for people.
+    /// Human-readable name.
     pub name: String,
     /// Address for peers.
     pub peer_address: String,
     /// Address for clients.
     pub client_address: String,
-    /// Voter; otherwise a learner.
+    /// `true` for a voter, `false` for a learner.
     pub voter: bool,
-    /// Whether it answered within the last election timeout. Known on the leader only; always true for this node itself.
+    /// Whether the member replied within the last election timeout. Known on the leader only; always true for this node itself.
     pub reachable: Option<bool>,
-    /// Entries between the last one that it has and the last one of the leader. Known on the leader only, after its first acknowledgement.
+    /// Number of log entries by which the member is behind the leader. Known only on the leader, and only after the member's first
+    /// acknowledgement.
     pub lag_entries: Option<u64>,
-    /// Whether the leader's log no longer has the entries after its last one, so that it needs a snapshot. Known on the leader only.
+    /// Whether the member needs a snapshot, because the leader has purged log entries that the member lacks. Known on the leader only.
     pub needs_snapshot: bool,
-    /// Why it currently refuses this node's messages: one of the two was started with another node's data folder or address.
+    /// The reason why the member currently rejects this node's messages, if it does. This happens if either node was started with another
+    /// node's data folder or address.
     pub refuses: Option<String>,
 }
 
@@ -55,7 +57,7 @@ pub struct Member {
 pub enum BootstrapState {
     /// The node waits for other members.
     Waiting {
-        /// One line per missing member: its address and the reason.
+        /// One line per missing member, with its address and why it is missing.
         waiting: Vec<String>,
     },
     /// The node belongs to a cluster.
@@ -79,7 +81,7 @@ pub struct Metrics {
     pub leading: bool,
     /// Index of the last log entry.
     pub last_log_index: u64,
-    /// Index of the last entry known to be on a quorum.
+    /// Index of the last entry known to be stored by a quorum.
     pub committed_index: u64,
     /// Index of the last applied entry.
     pub applied_index: u64,
@@ -89,15 +91,15 @@ pub struct Metrics {
     pub purged_index: u64,
     /// Milliseconds since a quorum last answered this leader; absent on followers.
     pub quorum_age_ms: Option<u64>,
-    /// Present length of the leader's lease. It grows on a busy machine.
+    /// Current duration of the leader's lease. It grows on a busy machine.
     pub lease_ms: u64,
-    /// Times that consensus ran too late, by the shortest election timeout or more.
+    /// Number of times that the consensus thread was delayed by at least the minimum election timeout.
     pub delays: u64,
     /// Commands accepted into the proposal queue.
     pub proposed_items: u64,
-    /// Log entries proposed with these commands.
+    /// Log entries proposed. Each entry carries one or more queued commands.
     pub proposed_entries: u64,
-    /// Calls rejected because the queue was full or the timeout passed in the queue.
+    /// Calls rejected because the proposal queue was full, or because they timed out while still queued.
     pub overloaded: u64,
     /// Commands with an unknown outcome.
     pub unknown: u64,
@@ -117,7 +119,7 @@ pub struct Metrics {
     pub snapshots_installed: u64,
     /// Peer messages that this node refused.
     pub peer_refused: u64,
-    /// Messages of this node that peers refused.
+    /// Messages that this node sent and peers rejected.
     pub refused_by_peers: u64,
     /// Synced log writes.
     pub log_syncs: u64,

@@ -1,6 +1,6 @@
-//! Metrics counters, and the progress that apply publishes to the rest of the replica.
+//! Metrics counters, and the progress that the state machine publishes to the rest of the replica.
 //!
-//! Apply publishes through channels that never block, so a slow reader cannot delay it.
+//! The state machine publishes through channels that never block, so a slow reader cannot delay it.
 
 use crate::role::Metrics;
 use sched_core::command::LeaderHint;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{broadcast, watch};
 
-/// Effect batches a slow receiver may lag behind before it misses some.
+/// Number of effect batches that the channel buffers. A receiver that falls further behind misses batches.
 const EFFECT_BATCHES_MAX: usize = 1024;
 
 /// Position of the last applied entry.
@@ -33,7 +33,7 @@ impl Counter {
     }
 }
 
-/// Defines the counters. Each has a field of the same name in [`Metrics`], which describes it.
+/// Defines the counters. Each counter is documented at the field with the same name in [`Metrics`].
 macro_rules! counters {
     ($($name:ident,)*) => {
         #[derive(Default)]
@@ -66,7 +66,7 @@ counters! {
     refused_by_peers,
 }
 
-/// Where apply publishes its progress, effects and counters.
+/// Channels and counters through which the state machine publishes its progress and effects.
 #[derive(Clone)]
 pub(crate) struct ApplyPublisher {
     pub(crate) applied: Arc<watch::Sender<AppliedPosition>>,

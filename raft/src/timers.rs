@@ -1,7 +1,7 @@
 //! The state behind elections: how long the leader has been silent, and how long this node waits for it.
 //!
-//! The log and the network report votes and messages here, and [`crate::election`], which explains the rules, acts on the result. This
-//! module only counts time and sends nothing, so its tests need no cluster.
+//! The log and the network code report votes and messages to this module. [`crate::election`] acts on the resulting state, and explains the
+//! rules. This module only counts time and sends nothing, so its tests need no cluster.
 
 use crate::options::Options;
 use crate::types::Vote;
@@ -11,38 +11,41 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Largest factor of the timeouts. With it, a dead leader is replaced after 3 to 4 s, within the lease of a worker.
+/// Maximum factor by which the election timeouts can grow. Even at this factor, a dead leader is replaced after 3 to 4 s, before the leases
+/// of workers expire.
 pub(crate) const TIMEOUT_FACTOR_MAX: u32 = 4;
 
-/// Time without trouble after which the timeouts halve.
+/// Increased election timeouts are halved after this much time without delays or failed elections.
 const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Leases without a reply of a quorum after which a leader gives up.
+/// A leader gives up its role if it has not heard from a quorum for this many lease periods.
 pub(crate) const LEASES_WITHOUT_QUORUM_MAX: u32 = 3;
 
-/// What a node knows of its leader's silence, and how long it waits.
+/// Tracks how long the leader has been silent, and how long this node waits before it starts an election.
 pub(crate) struct ElectionTimers {
     pub(crate) heartbeat: Duration,
-    /// The random part of the election timeout. Its end is also the lease.
+    /// Range for the random part of the election timeout. Its upper bound is also the length of the leader's lease.
     pub(crate) spread: Range<Duration>,
     state: Mutex<State>,
 }
 
 struct State {
-    /// The newest vote that was given to the log. No other node knows of a newer one of this node.
+    /// The newest vote that this node has passed to the log for writing. Other nodes cannot have seen a newer vote from this node.
     vote: Option<Vote>,
-    /// When `silence` and `waited` were brought up to date.
+    /// Time of the last update to `silence` and `waited`.
     counted_at: Instant,
-    /// Time since a follower heard its leader, or a leader a quorum. Absent without a leader.
+    /// On a follower, the time since it last heard from its leader. On a leader, the time since a quorum last replied. `None` if there is
+    /// no leader.
     silence: Option<Duration>,
     /// Time since this node last voted or asked for votes.
     waited: Duration,
-    /// No new election starts before this time, so that the current one can write its votes. `None` while this node writes a vote.
+    /// No new election starts before this time, so that the nodes can write the votes of the current election to disk. `None` while this
+    /// node writes a vote.
     writes_until: Option<Instant>,
     factor: u32,
-    /// When the factor last grew or shrank.
+    /// Time at which `factor` last changed or was confirmed to be necessary.
     adapted_at: Instant,
-    /// The last term in which this node's election timeout expired, and when it first did.
+    /// The latest term in which this node's election timeout expired, and the time of the first expiry in that term.
     expired: Option<(u64, Instant)>,
 }
 
@@ -88,8 +91,8 @@ impl ElectionTimers {
         Self::new(options.heartbeat_ms, spread)
     }
 
-    /// Returns the state as of now. [`crate::election::run`] reads it once per heartbeat, so a longer gap is time in which this node did
-    /// not run.
+    /// Updates the elapsed times and returns the state. A gap between two calls counts as at most two heartbeat intervals.
+    /// [`crate::election::run`] calls this once per heartbeat, so a longer gap means that this node itself was stalled.
     fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -115,27 +118,28 @@ impl ElectionTimers {
         self.current_state().silence = Some(Duration::ZERO);
     }
 
-    /// Returns the present length of the lease.
+    /// Returns the current length of the leader's lease.
     pub(crate) fn lease(&self) -> Duration {
         self.spread.end * self.current_state().factor
     }
 
-    /// Returns how long a heartbeat may take. The next one to that member waits for it.
+    /// Returns the timeout for a heartbeat call. The next heartbeat to the same member is sent only after that call has ended.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
         self.spread.start * self.current_state().factor
     }
 
-    /// Returns the longest time for which any node waits for its leader.
+    /// Returns an upper bound on how long any node waits to hear from its leader.
     pub(crate) fn leader_timeout_max(&self) -> Duration {
         2 * self.spread.end * TIMEOUT_FACTOR_MAX
     }
 
-    /// Notes the vote that the log has at the start.
+    /// Records the vote that was read from the log at startup.
     pub(crate) fn set_initial_vote(&self, vote: Option<Vote>) {
         self.current_state().vote = vote;
     }
 
-    /// Notes a new vote, before it is written. An election takes two more such writes: the winner's, and those of its followers.
+    /// Records a new vote, then awaits `write`, which stores the vote. New elections are then postponed by twice the duration of the write,
+    /// because the current election needs two more such writes: first on the winner, then on its followers.
     pub(crate) async fn track_vote_write<T>(&self, vote: Vote, write: impl Future<Output = T>) -> T {
         let began = {
             let mut state = self.current_state();
@@ -152,13 +156,14 @@ impl ElectionTimers {
         written
     }
 
-    /// Notes a message of a leader, unless a newer one is known.
+    /// Records that a message arrived from `leader`. Does nothing if this node already has a newer vote.
     pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         let mut state = self.current_state();
         if state.vote.is_some_and(|own| own > *leader) {
             return;
         }
-        // A longer silence was an outage, which no timeout would have covered.
+        // Increase the timeouts only if the leader was silent for less than the maximum timeout. A longer silence was an outage, for which
+        // longer timeouts would not have helped.
         let late = self.spread.end * state.factor..self.leader_timeout_max();
         if state.vote == Some(*leader) && state.silence.is_some_and(|silence| late.contains(&silence)) {
             state.increase_timeouts("the leader was late");
@@ -171,23 +176,24 @@ impl ElectionTimers {
         self.current_state().vote
     }
 
-    /// Whether this node has accepted this leader, and has voted for no other since.
+    /// Whether this node has accepted `leader`, and has not voted for another node since.
     pub(crate) fn is_following(&self, leader: &Vote) -> bool {
         self.vote() == Some(*leader)
     }
 
-    /// Whether the lease of a leader runs.
+    /// Whether there is a leader whose lease has not expired.
     pub(crate) fn has_leader(&self) -> bool {
         let state = self.current_state();
         state.silence.is_some_and(|silence| silence < self.spread.end * state.factor)
     }
 
-    /// Whether this node would help with a new election.
+    /// Whether this node is willing to vote in a new election.
     pub(crate) fn may_join_election(&self) -> bool {
         !self.has_leader() && !self.current_state().is_awaiting_election_writes()
     }
 
-    /// Whether this leader withholds its heartbeats. They return for one lease from time to time, in case no other node can win.
+    /// Whether this leader has paused its heartbeats because no quorum replies to it. It periodically resumes them for one lease period, in
+    /// case no other node can win an election.
     pub(crate) fn is_withholding_heartbeats(&self) -> bool {
         let (state, lease) = (self.current_state(), self.spread.end);
         let limit = lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
@@ -198,7 +204,7 @@ impl ElectionTimers {
         muted.as_millis() % (pause + lease).as_millis() < pause.as_millis()
     }
 
-    /// Returns how long this node still waits before it asks for votes. `random` chooses a time of the spread.
+    /// Returns how long this node still waits before it asks for votes. `random` selects a timeout within the range `spread`.
     pub(crate) fn time_until_election(&self, random: u64) -> Duration {
         let state = self.current_state();
         if state.is_awaiting_election_writes() {
@@ -211,12 +217,13 @@ impl ElectionTimers {
         for_leader.max(wait.saturating_sub(state.waited))
     }
 
-    /// Notes that this node asks for votes. Returns its term.
+    /// Records that the election timeout has expired, so this node is asking for votes. Returns the node's current term.
     pub(crate) fn record_election_timeout(&self) -> u64 {
         let mut state = self.current_state();
         let (term, now) = (state.term(), state.counted_at);
         state.waited = Duration::ZERO;
-        // Rounds that find no quorum begin no term. They say nothing about the timeouts.
+        // Count only the first time that the election timeout expires in each term. Further expiries mean that the pre-vote found no
+        // quorum, which is no sign that the timeouts are too short.
         if state.expired.is_none_or(|(last, _)| last != term) {
             let soon = 4 * self.spread.end * state.factor;
             if state.expired.is_some_and(|(_, at)| now < at + soon) {
@@ -227,11 +234,12 @@ impl ElectionTimers {
         term
     }
 
-    /// Notes how late a timer of this node was. Returns whether that was long enough to matter.
+    /// Records how late a timer fired on this node. Returns whether the delay reached the minimum election timeout.
     pub(crate) fn record_timer_delay(&self, late: Duration) -> bool {
         let is_long = late >= self.spread.start;
         let mut state = self.current_state();
-        // A longer delay was a freeze, which twice the lease would not have covered. Growing would only slow the next election.
+        // Ignore a delay that is at least twice as long as the leader's lease. Such a delay means that the process was frozen. Doubling the
+        // election timeouts would not have helped, and would only slow the next election.
         let too_short = self.spread.start * state.factor..2 * self.spread.end * state.factor;
         if too_short.contains(&late) {
             state.increase_timeouts("this node did not run");

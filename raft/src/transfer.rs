@@ -1,6 +1,7 @@
 //! Leadership transfer before a shutdown.
 //!
-//! Without it, the cluster would have no leader for an election timeout. The voters are tried in turn, the most up-to-date one first.
+//! Without a transfer, the cluster would have no leader for an election timeout. The voters are tried in turn, the most up-to-date one
+//! first.
 
 use crate::core::RaftGroup;
 use crate::error::RaftError;
@@ -17,7 +18,8 @@ pub(crate) async fn transfer_leadership(core: &RaftGroup, timeout: Duration) -> 
     let deadline = Instant::now() + timeout;
     let mut roles = core.roles.subscribe();
     let mut turn = 0;
-    // On a busy machine the successor can take longer than one attempt: this node has then stepped down, but no other leads yet.
+    // Once a transfer has begun, keep waiting even if this node has stepped down. On a busy machine, the successor can need longer than
+    // `TRANSFER_ATTEMPT_TIMEOUT` to become leader.
     while core.is_leader() || turn > 0 {
         if core.is_leader() {
             let Some(next) = pick_successor(core, turn) else {
@@ -40,15 +42,15 @@ pub(crate) async fn transfer_leadership(core: &RaftGroup, timeout: Duration) -> 
     Ok(())
 }
 
-/// Returns the `turn`-th best voter; wraps around.
+/// Returns the voter at position `turn` in the ranking of successors. After the last voter, it starts again with the first.
 fn pick_successor(core: &RaftGroup, turn: usize) -> Option<u64> {
     let others = members(core).into_iter().filter(|member| member.node.0 != core.node);
     let voters = rank_successors(others.filter(|member| member.voter).collect());
     voters.get(turn.checked_rem(voters.len())?).copied()
 }
 
-/// Orders voters: reachable ones first, then by the length of their logs. A try with a voter that is down costs
-/// [`TRANSFER_ATTEMPT_TIMEOUT`] without a leader.
+/// Ranks voters as successors: reachable voters come first, and among them the most up-to-date. Trying a voter that is down would leave the
+/// cluster without a leader for [`TRANSFER_ATTEMPT_TIMEOUT`].
 fn rank_successors(mut voters: Vec<Member>) -> Vec<u64> {
     voters.sort_by_key(|member| (member.reachable != Some(true), member.lag_entries.unwrap_or(u64::MAX)));
     voters.into_iter().map(|member| member.node.0).collect()

@@ -1,4 +1,4 @@
-//! The types of openraft's configuration, and the log entry that keeps its encoding.
+//! The types with which openraft is configured, including a log entry that caches its encoded bytes.
 //!
 //! An entry is encoded once, and the same bytes go to the disk and to all peers. The format itself is in [`crate::record`].
 
@@ -16,11 +16,11 @@ use std::sync::OnceLock;
 
 /// openraft's async runtime: tokio, with random election timeouts that are derived from a seed.
 ///
-/// openraft may start tasks only within [`Runtime::scope`], and panics elsewhere. Its own tasks are always within.
+/// openraft may start tasks only within [`Runtime::scope`], and panics elsewhere. Its own tasks always run within that scope.
 pub(crate) type Runtime = DeterministicRng<TokioRuntime>;
 
-/// openraft's configuration: one leader per term, terms and node ids are plain numbers. Written out, because openraft's macro cannot set
-/// the responder type.
+/// openraft's configuration: each term has at most one leader, and terms and node ids are plain numbers. The trait is implemented by hand,
+/// because openraft's macro cannot set the responder type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct TypeConfig {}
 
@@ -48,8 +48,8 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// Callback for the outcome of a proposal. It runs where the outcome is known, so that no task has to wake, and must not block. If it is
-/// dropped without a call, the outcome is unknown.
+/// Callback for the outcome of a proposal. It runs directly in the task that determines the outcome, which saves waking another task. So it
+/// must not block. If it is dropped without being called, the outcome is unknown.
 pub(crate) struct ProposalCallback<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> ProposalCallback<T> {
@@ -82,15 +82,15 @@ pub(crate) fn log_id_term(id: &LogId) -> u64 {
     id.committed_leader_id().term
 }
 
-/// Where a member is reached, its name, and the key by which the others recognize it. The addresses contain host names, resolved at each
-/// dial. The order of the fields is on disk and on the wire.
+/// A member's addresses, its name, and the key by which other members recognize it. The addresses contain host names, which are resolved at
+/// each dial. Do not reorder the fields: their order is part of the disk and wire formats.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MemberInfo {
     pub(crate) peer_address: String,
     pub(crate) client_address: String,
-    /// Name for operators. It is in the membership so that it can be shown while the node is down.
+    /// The node's name, as shown to operators. It is stored in the membership so that it can be shown even while the node is down.
     pub(crate) name: String,
-    /// Hash of its public key. It never changes: only who has the key can change the rest.
+    /// Hash of the member's public key. It never changes. Only the holder of this key can change the other fields.
     pub(crate) key: KeyHash,
 }
 
@@ -124,7 +124,7 @@ pub(crate) struct LogEntry {
 }
 
 impl LogEntry {
-    /// Returns the entry decoded from `record`.
+    /// Creates an entry whose `id` and `payload` were decoded from `record`. It keeps `record`, so it need not be encoded again.
     pub(crate) fn from_record(id: LogId, payload: Payload, record: Bytes) -> Self {
         Self { record: OnceLock::from(record), ..Self::new(id, payload) }
     }

@@ -1,8 +1,8 @@
 //! The tables, and the view of them that all calls share until the next batch is applied.
 //!
 //! Each call needs a few small records: the token of its caller, the settings, the rules of a namespace. Between two batches they are the
-//! same for all calls. So the shared view reads each of them once, and a call neither locks the database for a view of its own nor reads
-//! it.
+//! same for all calls. So the shared view reads each record once and caches it. A call then needs no database read, and need not lock the
+//! database to create its own view.
 
 use parking_lot::Mutex;
 use sched_core::StorageFault;
@@ -11,10 +11,10 @@ use sched_storage::{StateStore, StateView};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// Maximum number of records that a view keeps of a table: more than there are callers between two batches.
+/// Maximum number of records that the shared view caches per table. It exceeds the number of callers expected between two applied batches.
 const CACHED_RECORDS_MAX: usize = 1024;
 
-/// The tables and their shared view.
+/// The tables, and a caching view of them that all calls share.
 pub(crate) struct TablesWithSharedView {
     state: Arc<dyn StateStore>,
     shared: Mutex<Option<Arc<ViewCache>>>,
@@ -37,19 +37,21 @@ impl TablesWithSharedView {
         Box::new(SharedView(view.clone()))
     }
 
-    /// Changes the tables. The change may be announced only after this returns: until then, calls can get the old view.
+    /// Runs `change`, which modifies the tables. Notify readers of the change only after this function returns, because until then they can
+    /// still get the old shared view.
     pub(crate) fn modify_tables<T>(&self, change: impl FnOnce() -> T) -> T {
-        // Drop the shared view before the change too, so that the tables need not keep their old state for it.
+        // Drop the shared view before the change as well as after it. Otherwise the tables would have to preserve their old state for that
+        // view.
         self.invalidate_shared_view();
         let changed = change();
         self.invalidate_shared_view();
         changed
     }
 
-    /// Lets the next call get a new view. Callers that have the old one keep it.
+    /// Discards the shared view, so that the next caller gets a new view. Callers that hold the old view can keep using it.
     fn invalidate_shared_view(&self) {
         let old = self.shared.lock().take();
-        // Without the lock, because the database is locked to drop a view.
+        // Drop the view after releasing the mutex, because dropping a view takes a lock in the database.
         drop(old);
     }
 }
@@ -59,7 +61,7 @@ type Records = HashMap<Vec<u8>, Option<Vec<u8>>>;
 
 struct ViewCache {
     view: StateView,
-    /// Records read so far, of the tables that many calls read.
+    /// Cache of the records read so far. It covers only the tables that many calls read.
     records: Mutex<BTreeMap<Table, Records>>,
 }
 
@@ -106,8 +108,8 @@ impl View for SharedView {
     }
 }
 
-/// Runs `read` on a view that allows at most `records` in all. Returns `None` if there were more or a read failed, whatever `read` made of
-/// it.
+/// Runs `read` on a view that allows reading at most `records` records in total. Returns `None` if the limit was exceeded or the view
+/// returned an error, even if `read` ignored that error.
 pub(crate) fn with_read_limit<T>(view: StateView, records: usize, read: impl FnOnce(StateView) -> T) -> Option<T> {
     let left = Arc::new(Mutex::new(Some(records)));
     let result = read(Box::new(ReadLimitedView { view, left: left.clone() }));
@@ -116,12 +118,13 @@ pub(crate) fn with_read_limit<T>(view: StateView, records: usize, read: impl FnO
 
 struct ReadLimitedView {
     view: StateView,
-    /// Records that may still be read; `None` after a failure.
+    /// Number of records that may still be read. `None` once a read has failed or exceeded the limit.
     left: Arc<Mutex<Option<usize>>>,
 }
 
 impl ReadLimitedView {
-    /// Runs a read, which gets the number of records that are left. Each read counts as one in addition to its `records`.
+    /// Calls `read` with the number of records that may still be read, and charges the read to that allowance. The charge is one for the
+    /// call, plus the number of records in the result, as counted by `records`.
     fn read_within_limit<T>(
         &self,
         read: impl FnOnce(usize) -> Result<T, StorageFault>,
@@ -142,7 +145,7 @@ impl View for ReadLimitedView {
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
-        // One more than is left shows whether the whole scan would have read too many.
+        // Ask for one record more than the read limit still allows, to detect whether the full scan would exceed the limit.
         self.read_within_limit(|left| self.view.scan(table, from, to, limit.min(left + 1)), Vec::len)
     }
 

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Shortest time between two checks of the size of the log. It changes with every entry, and a wake-up for each would cost every node
-/// processor time.
+/// Minimum time between two checks of the log's size. The size changes with every entry, and checking after each entry would waste CPU time
+/// on every node.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Publishes role changes and keeps the peer addresses up to date.
@@ -45,22 +45,23 @@ pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
         tokio::select! {
             changed = server.wait_until(|new| differs_beyond_contact(new, &metrics)) => if changed.is_err() { return },
             changed = applied.changed(), if role_may_change_on_apply(&metrics, &core) => if changed.is_err() { return },
-            // A lost quorum causes no event, so a leader checks it periodically.
+            // A leader checks periodically whether it still has a quorum, because losing the quorum causes no event.
             () = tokio::time::sleep(election), if metrics.state == ServerState::Leader => {}
             () = core.stop.cancelled() => return,
         }
     }
 }
 
-/// Whether more has changed than the time of the leader's last message, which changes with every append.
+/// Whether the metrics differ in any field other than `last_leader_contact`, which changes with every append.
 fn differs_beyond_contact(new: &RaftServerMetrics<TypeConfig>, old: &RaftServerMetrics<TypeConfig>) -> bool {
     let mut new = new.clone();
     new.last_leader_contact = old.last_leader_contact;
     new != *old
 }
 
-/// Whether a quorum answered this leader recently. openraft keeps an isolated leader in office until it hears of another one; to everybody
-/// else it is no longer the leader. Time in which this node did not run counts here: its duties must begin anew, with fresh leases.
+/// Whether a quorum replied to this leader recently. The check is needed because openraft treats an isolated node as leader until it hears
+/// of a new leader. If this node itself was stalled, that time also counts as silence from the quorum. This is intended: after a stall, the
+/// leader's duties must restart with fresh leases.
 fn has_quorum_contact(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> bool {
     if metrics.membership_config.voter_ids().count() < 2 {
         return true;
@@ -70,7 +71,7 @@ fn has_quorum_contact(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>)
     acked.is_none_or(|at| at.into_inner().elapsed() < limit)
 }
 
-/// Whether the role can change when an entry is applied: only on a leader that has not yet applied an entry of its term.
+/// Whether the role can change when an entry is applied. This is true only on a leader that has not yet applied an entry of its term.
 fn role_may_change_on_apply(metrics: &RaftServerMetrics<TypeConfig>, core: &RaftGroup) -> bool {
     metrics.state == ServerState::Leader && !core.roles.borrow().leading
 }
@@ -85,7 +86,8 @@ fn compute_role(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> Ro
     if leads && !has_quorum_contact(core, metrics) {
         return Role { term, leader: None, leading: false };
     }
-    // The blank entry is the first of a term, so it is applied once any entry of the term is.
+    // Set `leading` only once this node has applied the term's first entry, which is blank. It is enough to check the term of the last
+    // applied entry, because entries are applied in order.
     Role { term, leader, leading: leads && core.board.applied().term == term }
 }
 
@@ -99,7 +101,7 @@ fn update_peers(core: &RaftGroup, membership: &StoredMembership) {
     core.peers.retain_members(&members);
 }
 
-/// Cuts off members that are removed.
+/// Closes the connections of members when they are removed from the cluster.
 pub(crate) async fn disconnect_removed_members(core: Arc<RaftGroup>) {
     let mut removed = core.board.removed.subscribe();
     loop {
@@ -114,7 +116,7 @@ pub(crate) async fn disconnect_removed_members(core: Arc<RaftGroup>) {
 
 /// Reports a fatal failure of consensus to the owner of the replica.
 pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
-    // The sender of these metrics ends with the task of consensus.
+    // Wait until the metrics channel closes, which happens when the consensus task ends.
     let mut server = core.raft.server_metrics();
     tokio::select! {
         () = async { while server.changed().await.is_ok() {} } => {}
@@ -131,14 +133,15 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
     (core.options.on_fatal)(&fatal);
 }
 
-/// Triggers snapshots by entries and bytes, and purges that keep a bounded tail of the log.
+/// Triggers a snapshot when the log has grown by enough entries or bytes. Then it purges the log, except for a tail of limited size.
 ///
 /// With this tail, a node that was briefly down can catch up without a snapshot.
 pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
     let (mut applied, metrics) = (core.board.applied.subscribe(), core.raft.data_metrics());
     let mut snapshots = core.raft.watch_snapshot_progress();
     let sizes = core.log.sizes();
-    // `asked` is the applied index at the last trigger. The next trigger needs the full distance from there.
+    // `asked` is the applied index at which the last snapshot was requested. Log growth is measured from there, even if that snapshot is
+    // not finished yet.
     let (mut asked, mut purged_for) = (0, 0);
     loop {
         let at = applied.borrow_and_update().index;

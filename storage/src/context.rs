@@ -1,6 +1,6 @@
-//! What the log, the tables and the snapshots of a Raft group share: their folders, the RocksDB settings and the lock.
+//! The context that the log, the tables and the snapshots of a Raft group share: folders, RocksDB settings and the lock on the data folder.
 //!
-//! Each of them holds the lock on the data folder, so no other process can open the folder until the last database is closed.
+//! All three hold the lock, so no other process can open the folder until the last database is closed.
 
 use crate::rocks::DbFactory;
 use parking_lot::Mutex;

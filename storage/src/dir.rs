@@ -28,20 +28,22 @@ const FORMAT_VERSION: u32 = 4;
 const IDENTITY_FILE: &str = "IDENTITY";
 const CLUSTER_FORMATION_FILE: &str = "FORMATION";
 const LOCK: &str = "LOCK";
-/// Exists while a backup is restored into the folder.
+/// Name of a marker file that exists while a backup is being restored into the data folder.
 const RESTORE_MARKER_FILE: &str = "RESTORING";
 const TMP: &str = "tmp";
 const WORKER_FOLDER: &str = "worker";
 const RAFT_GROUPS_FOLDER: &str = "groups";
 /// Subfolders of the worker's folder: working directories, captured output and results of tasks.
 const WORKER_SUBFOLDERS: [&str; 4] = ["work", "namespaces", "output", "results"];
-/// Keys of the node and the cluster. They can be there before the folder is used: a node that was removed keeps the cluster key.
+/// Subfolder for the node key and the cluster key. It may already exist in an otherwise new data folder, because a node that was removed
+/// from the cluster keeps the cluster key.
 const KEYS_FOLDER: &str = "keys";
-/// Files that may exist in a folder that becomes a data folder: our own after an interrupted start, and those of a new file system.
+/// Files that may already exist in a folder when it is initialized as a data folder. They are left by an interrupted start, or come with a
+/// new file system.
 const ALLOWED_FILES: [&str; 5] = [LOCK, "IDENTITY.new", LOST_AND_FOUND, KEYS_FOLDER, RESTORE_MARKER_FILE];
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// An open data folder. Its lock is released when the last clone and the last handle of its groups are dropped.
+/// An open data folder. Its lock is released once all clones of this value, and all storage handles for its Raft groups, are dropped.
 #[derive(Clone)]
 pub struct DataDir {
     inner: Arc<Inner>,
@@ -67,7 +69,7 @@ impl DataDir {
     /// Opens or creates a data folder.
     ///
     /// # Errors
-    /// The folder is in use by another process, contains other files, is damaged, or has an unknown format.
+    /// Fails if the folder is in use by another process, contains other files, is damaged, or has an unknown format.
     pub fn open_with(path: &Path, options: StorageOptions) -> Result<Self> {
         if path.join(RESTORE_MARKER_FILE).exists() {
             let problem = "a backup was not restored completely; run `schednode restore` again";
@@ -76,11 +78,11 @@ impl DataDir {
         Self::open_unchecked(path, options)
     }
 
-    /// Opens an empty or new folder to restore a backup into it. What an interrupted restore has left is removed. Until
-    /// [`finish_restore`](Self::finish_restore), no node can use the folder.
+    /// Opens an empty or new folder to restore a backup into it. Removes any files left by an interrupted restore. Until
+    /// [`finish_restore`](Self::finish_restore) is called, no node can use the folder.
     ///
     /// # Errors
-    /// The folder contains something, or cannot be written.
+    /// Fails if the folder is not empty, or cannot be written.
     pub fn open_to_restore(path: &Path) -> Result<Self> {
         Self::abandon_restore(path)?;
         files::make_dir(path)?;
@@ -96,26 +98,26 @@ impl DataDir {
     /// Allows nodes to use a folder after a restore.
     ///
     /// # Errors
-    /// The folder cannot be written.
+    /// Fails if the folder cannot be written.
     pub fn finish_restore(&self) -> Result<()> {
         files::remove_file(&self.inner.path.join(RESTORE_MARKER_FILE))
     }
 
-    /// Removes what a failed or interrupted restore has left. Other folders stay as they are.
+    /// Removes the files that a failed or interrupted restore has left in `path`. Does nothing if the folder has no unfinished restore.
     ///
     /// # Errors
-    /// A file cannot be removed.
+    /// Fails if a file cannot be removed.
     pub fn abandon_restore(path: &Path) -> Result<()> {
         if !path.join(RESTORE_MARKER_FILE).exists() {
             return Ok(());
         }
-        // Another process can be restoring into it.
+        // Lock the folder first, because another process may be restoring into it.
         let _lock = lock(path)?;
         if !path.join(RESTORE_MARKER_FILE).exists() {
-            // That process has just completed it.
+            // Another process finished the restore just before this process got the lock.
             return Ok(());
         }
-        // The marker goes last, so that an interrupted removal can be repeated.
+        // Remove the marker file last, so that this cleanup runs again if it is interrupted.
         let names = files::list_names(path)?.into_iter();
         for name in names.filter(|name| name != LOST_AND_FOUND && name != RESTORE_MARKER_FILE) {
             let file = path.join(name);
@@ -150,7 +152,8 @@ impl DataDir {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Registers a callback for when the lock is released: after the last clone and the last handle of the groups are dropped.
+    /// Registers a callback that runs when the folder's lock is released. That happens once all clones of this value, and all storage
+    /// handles for its Raft groups, are dropped.
     pub fn on_release(&self, call: impl FnOnce() + Send + 'static) {
         self.inner.lock.on_release.lock().push(Box::new(call));
     }
@@ -233,7 +236,7 @@ impl GroupContext {
         let snapshots = StoredSnapshots::load(&self)?;
         let state = RocksState::open(&self, log.last_purged_position(), &snapshots)?;
         if !had_log && state.applied_state()?.last.is_some() {
-            // The vote is lost with the log, so the node could vote twice in one term.
+            // Fail, because the node's stored Raft vote was lost together with the log, so the node could vote twice in one term.
             let problem = "the log and its vote are missing although the tables hold entries";
             return Err(StorageError::damaged(&self.dir, problem, REMEDY_REJOIN));
         }
@@ -245,7 +248,7 @@ impl GroupContext {
     }
 }
 
-/// Restricts access to a data folder to its owner, except for the files of runs.
+/// Makes a data folder accessible only to its owner. Skips the files that belong to runs.
 fn restrict_to_owner(path: &Path) -> Result<()> {
     let files_of_runs = WORKER_SUBFOLDERS.map(|name| path.join(WORKER_FOLDER).join(name));
     sched_ownership::restrict_to_owner(path, &files_of_runs).map_err(|e| match e {
@@ -286,7 +289,7 @@ fn create_identity(dir: &Path) -> Result<Identity> {
     let path = dir.join(IDENTITY_FILE);
     for name in files::list_names(dir)? {
         if name == RAFT_GROUPS_FOLDER || name == CLUSTER_FORMATION_FILE {
-            // With a new node id and an old vote, the node could vote twice.
+            // Do not create a new identity, because a node that voted under its old id could vote again under the new id.
             let problem = format!("the file is missing although there is {name:?}");
             return Err(StorageError::damaged(&path, problem, REMEDY_REJOIN));
         }
@@ -297,7 +300,7 @@ fn create_identity(dir: &Path) -> Result<Identity> {
         }
     }
     let random = getrandom::u64().context(&path, "generate a random node id")?;
-    // Zero is reserved, so that an unset field never refers to a node.
+    // Node id 0 is reserved, so that an unset id field never refers to a real node.
     let identity = Identity { format: FORMAT_VERSION, node: NodeId((random >> 1).max(1)), cluster: None };
     files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &identity))?;
     Ok(identity)

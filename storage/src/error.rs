@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-/// A disk error or damaged data. Every storage error stops the node; none is a replicated reply.
+/// A disk error or damaged data. Every storage error stops the node. It never becomes the reply to a command, which must be the same on all
+/// replicas.
 ///
 /// Cheap to clone, because the log returns its first failure to every later caller.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -84,25 +85,27 @@ pub enum StorageError {
 /// Result of storage operations.
 pub(crate) type Result<T, E = StorageError> = std::result::Result<T, E>;
 
-/// Remedy for a lost log or identity, and for everything that no other file of this node can replace. The peers have all data.
+/// Advice for damage that this node cannot repair from its other files, such as a lost log or identity. The node must rejoin and get the
+/// data from its peers.
 pub(crate) const REMEDY_REJOIN: &str = "keep the folder for analysis, start this node with an empty data folder and add it to the cluster as a new member; the other members hold all acknowledged data; without other members, restore a backup";
 
 /// Remedy for lost tables. They are rebuilt from the newest snapshot and the log.
 pub(crate) const REMEDY_REBUILD: &str = "remove this group's `state` folder and start the node again: the tables are rebuilt from the newest snapshot and the log; if the disk is failing, replace it first";
 
-/// Remedy for a lost snapshot. It is only a copy.
+/// Advice for a damaged snapshot. Removing it is safe, because a snapshot is only a copy of the tables.
 pub(crate) const REMEDY_DROP_SNAPSHOT: &str =
     "remove this snapshot's folder and start the node again: another snapshot will be built or fetched";
 
 impl StorageError {
-    /// Returns the error of an operating system call.
+    /// Creates an error for a failed operating system call.
     pub fn io(path: &Path, action: &'static str, source: io::Error) -> Self {
         Self::Io { path: path.to_owned(), action, source: Arc::new(source) }
     }
 
     /// Returns an error for damaged data. `remedy` says how to repair it.
     ///
-    /// Tables and snapshots share most files through hard links. Neither can replace the other then, so the node has to join again.
+    /// If the file has hard links, the error advises rejoining the cluster instead. Such a file is shared by the tables and a snapshot, so
+    /// both are damaged and cannot be rebuilt from each other.
     pub fn damaged(path: &Path, problem: impl Into<String>, remedy: &'static str) -> Self {
         Self::Damaged {
             path: path.to_owned(),
@@ -137,7 +140,8 @@ impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
     }
 }
 
-/// Tells an operator what to do with a data folder or a backup whose format version is `found`, where this release reads `known`.
+/// Returns advice for an operator whose data folder or backup has an unsupported format version, `found`. `known` is the version that this
+/// release reads.
 pub fn describe_other_format(found: u32, known: u32) -> String {
     let advice = if found < known {
         ". To carry the tasks over, run `schedcli export -n NAMESPACE > tasks.yaml` there, start a new cluster with empty data folders, \
@@ -148,7 +152,7 @@ pub fn describe_other_format(found: u32, known: u32) -> String {
     format!("unsupported format {found}, expected {known}; nothing was changed. Use the release that wrote it{advice}")
 }
 
-/// Returns whether a file has several names, all of which show the same damage.
+/// Returns whether `path` is a file with more than one hard link.
 fn has_hard_links(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.is_file() && found.nlink() > 1)
 }

@@ -1,6 +1,7 @@
 //! Crash-safe file operations: write to a temporary file, sync, rename, sync the folder.
 //!
-//! A new name is durable only after its folder is synced, which is easy to forget. These helpers do it, and name the path in each error.
+//! A new name is durable only after its folder is synced, which is easy to forget. These helpers sync the folder, and name the path in each
+//! error.
 
 use crate::error::{IoContext, Result, StorageError};
 use std::fs::{self, File};
@@ -24,7 +25,7 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
-    // The parent of a relative path with one component is empty and means the current folder.
+    // If a relative path has only one component, its parent is the empty path, which means the current folder.
     let parent = match dir.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
@@ -61,7 +62,7 @@ pub(crate) fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Checks that a file exists and has this size. Otherwise it is damaged, and `remedy` says how to repair it.
+/// Checks that a file exists and has the given size. If not, reports the file as damaged, with `remedy` as advice on how to repair it.
 pub(crate) fn check_size(path: &Path, size: u64, remedy: &'static str) -> Result<()> {
     let problem = match fs::metadata(path) {
         Ok(found) if found.len() == size => return Ok(()),
@@ -109,7 +110,7 @@ pub(crate) struct ScratchDir {
 }
 
 impl ScratchDir {
-    /// Creates an empty folder and removes one left by an earlier attempt.
+    /// Creates an empty folder at `path`, after removing any folder that an earlier attempt left there.
     pub(crate) fn new(path: PathBuf) -> Result<Self> {
         remove_tree(&path)?;
         make_dir(&path)?;
@@ -145,7 +146,7 @@ impl Drop for ScratchDir {
         if !self.kept
             && let Err(e) = remove_tree(&self.path)
         {
-            // The next start removes it.
+            // A warning is enough, because the folder is removed when the node next starts.
             tracing::warn!(error = %e, "could not remove temporary folder");
         }
     }

@@ -1,7 +1,7 @@
 //! The interface of a node's storage, as consensus uses it.
 //!
-//! [`DataDir`](crate::DataDir) implements it with files and RocksDB. The simulation implements it in memory, on a disk that loses what was
-//! not synced.
+//! [`DataDir`](crate::DataDir) implements it with files and RocksDB. The simulation implements it in memory, with a simulated disk that
+//! loses unsynced data in a crash.
 
 use crate::error::{Result, StorageError};
 use crate::record::{AppliedState, Identity, LogPosition};
@@ -23,19 +23,19 @@ pub trait Storage: Send + Sync {
     /// Durably assigns the folder to a cluster. Repeated calls with the same id have no effect.
     ///
     /// # Errors
-    /// The folder belongs to another cluster, or could not be written.
+    /// Fails if the folder belongs to another cluster, or could not be written.
     fn set_cluster(&self, id: [u8; 16]) -> Result<()>;
 
     /// Durably stores the agreed member list during cluster bootstrap.
     ///
     /// # Errors
-    /// The file could not be written.
+    /// Fails if the file could not be written.
     fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()>;
 
     /// Returns the data stored by [`save_bootstrap_agreement`](Self::save_bootstrap_agreement).
     ///
     /// # Errors
-    /// The file could not be read or is damaged.
+    /// Fails if the file could not be read or is damaged.
     fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>>;
 
     /// Opens a group's log, tables and snapshots. Each group can be opened once per process.
@@ -43,8 +43,8 @@ pub trait Storage: Send + Sync {
     /// Missing tables are rebuilt by replaying the log, starting from the newest snapshot if the log has been purged.
     ///
     /// # Errors
-    /// A file is damaged (the error names it and a remedy), or the tables end before the log's first entry and no snapshot
-    /// closes the gap.
+    /// Fails if a file is damaged; the error names the file and a remedy. Also fails if the tables end before the log's first entry and no
+    /// snapshot closes the gap.
     fn open_raft_group(&self, group: u32) -> Result<RaftGroupStorage>;
 }
 
@@ -61,7 +61,7 @@ pub struct RaftGroupStorage {
 
 /// Callback for a write, called once: when the write is durable, or with the error that prevented it.
 ///
-/// Runs in the order of the writes. It must be quick and must not block.
+/// Callbacks run in the order of their writes. A callback must be quick and must not block.
 pub type WriteCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// Completes when a write and all earlier ones are durable.
@@ -71,29 +71,30 @@ pub type WriteFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 pub trait LogStore: Send + Sync {
     /// Appends entries. They must follow the last entry, unless the log is empty.
     ///
-    /// They are readable when this returns, and durable when `done` is called. An empty list completes when all earlier
+    /// They are readable when this returns, and durable when `done` is called. If `entries` is empty, `done` is called when all earlier
     /// writes are durable.
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback);
 
-    /// Durably stores the vote. Its position in the order of writes is fixed when this is called, not when the future is polled.
+    /// Durably stores the vote. The write is queued when this method is called, not when the future is polled.
     fn save_vote(&self, vote: Bytes) -> WriteFuture;
 
-    /// Removes all entries after `last`, or all entries for `None`. Its position in the order of writes is fixed when called.
+    /// Removes all entries after `last`, or all entries if `last` is `None`. The write is queued when this method is called, not when the
+    /// future is polled.
     ///
-    /// Readers no longer see the entries once the future is returned. It completes when the removal is durable.
+    /// Readers no longer see the entries once this method returns. The future completes when the removal is durable.
     fn truncate_after(&self, last: Option<u64>) -> WriteFuture;
 
-    /// Removes all entries up to and including `upto` and stores that position. Its position in the order of writes is fixed
-    /// when called. Has no effect if the log is already purged up to there.
+    /// Removes all entries up to and including `upto` and stores that position. The write is queued when this method is called, not when
+    /// the future is polled. Has no effect if the log is already purged up to there.
     ///
     /// Purge only entries that a durable snapshot covers: see [`Snapshots`].
     fn purge(&self, upto: LogPosition) -> WriteFuture;
 
-    /// Stores the last known committed position. Returns at once. The position is written with the next entries, so an older value may
-    /// return after a crash.
+    /// Stores the last known committed position. Returns at once. The position is written with the next entries, so an older value may be
+    /// read back after a crash.
     ///
     /// # Errors
-    /// The log is closed after a failure.
+    /// Fails if the log was closed by an earlier failure.
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()>;
 
     /// Returns the stored vote.
@@ -111,15 +112,15 @@ pub trait LogStore: Send + Sync {
     /// Returns the index and the bytes of the last entry.
     ///
     /// # Errors
-    /// The entry is damaged or missing.
+    /// Fails if the entry is damaged or missing.
     fn last_entry(&self) -> Result<Option<(u64, Bytes)>>;
 
-    /// Returns the entries with `from <= index < to` that fit into `max_bytes`, but at least one if there is any.
+    /// Returns the entries with `from <= index < to` that fit into `max_bytes`. The first entry is returned even if it exceeds that limit.
     ///
     /// Ignores indexes outside the log. Blocks while it reads entries from disk.
     ///
     /// # Errors
-    /// An entry in the range is missing or damaged. The error names the file.
+    /// Fails if an entry in the range is missing or damaged. The error names the file.
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>>;
 
     /// Returns the error for an entry that the caller could not decode.
@@ -150,32 +151,32 @@ pub trait StateStore: Send + Sync {
     /// Writes changes and their log position in one batch.
     ///
     /// # Errors
-    /// The database has failed, perhaps on earlier batches. No part of this batch is visible.
+    /// Returns an error if the database has failed, possibly while writing an earlier batch. No part of this batch is then visible.
     fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()>;
 
-    /// Returns the log position of the tables.
+    /// Returns the log position up to which entries have been applied to the tables.
     ///
     /// # Errors
-    /// The record is missing or damaged.
+    /// Fails if the record that stores the position is missing or damaged.
     fn applied_state(&self) -> Result<AppliedState>;
 
     /// Returns a consistent view of the current tables. It remains valid if the tables are replaced.
     ///
-    /// Drop it soon: until then, memory and the database keep all older versions of keys that the view may read.
+    /// Drop the view soon. While it exists, memory and the database keep all older versions of keys that the view may read.
     fn view(&self) -> StateView;
 
-    /// Returns a view for the writer, whose reads fail if they would wait for the disk. Returns `None` if the next
-    /// [`write`](Self::write) would wait.
+    /// Returns a view for the writing thread. Reads through this view fail instead of waiting for the disk. Returns `None` if the next
+    /// [`write`](Self::write) would block.
     fn nonblocking_view(&self) -> Option<StateView>;
 }
 
 /// Snapshots of the tables. All calls block, so do not make them on async threads.
 pub trait Snapshots: Send + Sync {
-    /// Durably stores a snapshot that holds at least everything written so far. It is slow, and entries may be applied meanwhile: the
-    /// manifest has the position of the tables.
+    /// Durably stores a snapshot that holds at least everything written so far. This is slow, and entries may be applied meanwhile. The
+    /// snapshot's manifest gives the exact log position that it covers.
     ///
     /// # Errors
-    /// The database or a disk operation fails.
+    /// Returns an error if the database or a disk operation fails.
     fn build(&self) -> Result<Arc<dyn SnapshotReader>>;
 
     /// Returns the newest stored snapshot.
@@ -184,7 +185,7 @@ pub trait Snapshots: Send + Sync {
     /// Starts receiving a snapshot from a peer.
     ///
     /// # Errors
-    /// The manifest is invalid, there is not enough disk space, or a disk operation fails.
+    /// Returns an error if the manifest is invalid, there is not enough disk space, or a disk operation fails.
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>>;
 }
 
@@ -196,33 +197,34 @@ pub trait SnapshotReader: Send + Sync {
     /// Returns up to `len` bytes of a file, starting at `offset`. Returns fewer only at the end of the file.
     ///
     /// # Errors
-    /// The snapshot does not contain the file, or the file is damaged. Damaged data is never returned.
+    /// Fails if the snapshot does not contain the file, or the file is damaged. Damaged data is never returned.
     fn read(&self, file: &str, offset: u64, len: usize) -> Result<Bytes>;
 }
 
-/// Receives the chunks of a snapshot from a peer, in any order. Removes them on drop unless finished.
+/// Receives the chunks of a snapshot from a peer, in any order. If the writer is dropped before `finish` is called, it removes the chunks.
 pub trait SnapshotWriter: Send {
     /// Stores a chunk of a file. Repeated chunks are harmless.
     ///
     /// # Errors
-    /// The manifest does not contain the file, the chunk extends past the end of the file, or a disk operation fails.
+    /// Returns an error if the manifest does not contain the file, the chunk extends past the end of the file, or a disk operation fails.
     fn write_chunk(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<()>;
 
     /// Verifies sizes and hashes, and syncs all files.
     ///
     /// # Errors
-    /// A file is incomplete or altered, or a disk operation fails.
+    /// Returns an error if a file is incomplete or altered, or a disk operation fails.
     fn finish(self: Box<Self>) -> Result<Box<dyn ReceivedSnapshot>>;
 }
 
 /// A complete, verified and durable snapshot from a peer, not yet installed. Removed on drop.
 pub trait ReceivedSnapshot: Send + Sync {
-    /// Atomically replaces the tables with the snapshot and keeps it as the newest stored one. Durable when this returns.
+    /// Atomically replaces the tables with this snapshot, which also becomes the newest stored snapshot. The change is durable when this
+    /// returns.
     ///
-    /// Existing views continue to read the replaced tables. If interrupted, the node restarts with either the old or the new
-    /// tables, complete.
+    /// Existing views continue to read the replaced tables. If a crash interrupts the call, the node restarts with either the complete old
+    /// tables or the complete new tables.
     ///
     /// # Errors
-    /// The database or a disk operation fails, or the files do not match the manifest. The tables are unchanged.
+    /// Returns an error if the database or a disk operation fails, or the files do not match the manifest. The tables are then unchanged.
     fn install(self: Box<Self>) -> Result<SnapshotInfo>;
 }

@@ -8,16 +8,17 @@ use std::{panic, thread};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, spawn_blocking};
 
-/// How far the priority of background work is lowered. On busy processors, it still gets a third of the time of another thread.
+/// Nice increment that lowers the priority of background work. On busy processors, such a thread still gets a third as much CPU time as a
+/// normal thread.
 const NICENESS: i32 = 5;
 
 /// Runs blocking work, such as reads of the tables and long computations, on the blocking thread pool.
 ///
-/// A single-threaded runtime has no other work to protect, so there it runs in place. The simulation relies on that: it needs the same
-/// order of events each time, and its clock stands still meanwhile.
+/// On a single-threaded runtime, the work runs directly on the calling thread. The simulation relies on that: it needs the same order of
+/// events each time, and its clock stands still while the work runs.
 ///
 /// # Errors
-/// The work panicked on another thread.
+/// Fails if the work panicked on another thread.
 pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => Ok(work()),
@@ -25,16 +26,18 @@ pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
     }
 }
 
-/// Runs long work on a folder with a lower priority than apply and the log, and waits for it.
+/// Runs `work` at a lower priority than the threads that write and apply the log, and waits for the result. `folder` is used for error
+/// messages.
 ///
-/// The thread is new and ends with the work: an unprivileged thread cannot raise its priority again, so one of the pool would stay slow.
+/// The work gets a new thread. A pool thread would stay slow afterwards, because an unprivileged thread cannot raise its priority again.
 pub(crate) fn run_at_low_priority<T: Send>(
     folder: &Path,
     work: impl FnOnce() -> Result<T, StorageError> + Send,
 ) -> Result<T, StorageError> {
     thread::scope(|scope| {
         let lowered = || {
-            // On Linux, this changes only the calling thread. If it is not allowed, the work is done all the same.
+            // On Linux, this lowers the priority of the calling thread only. If the call is not permitted, the work runs at normal
+            // priority.
             let _ = rustix::process::nice(NICENESS);
             work()
         };

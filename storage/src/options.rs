@@ -2,17 +2,18 @@
 //!
 //! An operator gives one amount of memory, and this module divides it among the caches and write buffers.
 
-/// Largest cache of log entries. More would only help nodes that are far behind, and the log keeps no more for them.
+/// Maximum size of the cache for log entries. A larger cache would only help nodes that are far behind, and the log itself keeps at most
+/// this many bytes for such nodes to catch up from.
 const LOG_CACHE_BYTES_MAX: usize = 64 << 20;
 
-/// Largest write buffer of the log: the log has that many bytes between two snapshots.
+/// Maximum size of a write buffer for the log. It equals the number of bytes by which the log grows between two snapshots.
 const LOG_BUFFER_BYTES_MAX: usize = 256 << 20;
 
-/// Largest total size of the write buffers of all tables. After a crash, the node applies what was in them again: about 150,000 tasks, in
-/// one or two seconds.
+/// Maximum total size of the tables' write buffers. A crash loses their contents, so the node must apply those changes again from the log.
+/// Full buffers hold about 150,000 tasks, which take one or two seconds to apply.
 const STATE_BUFFER_BYTES_MAX: usize = 128 << 20;
 
-/// Largest write-back buffer: some thousand runs. A larger one would save few writes, and be slower to search.
+/// Maximum size of a write-back buffer, enough for a few thousand runs. A larger buffer would save few writes, and be slower to search.
 const WRITE_BACK_BYTES_MAX: usize = 16 << 20;
 
 /// Memory and disk limits. With the defaults, a node with a million tasks needs less than 200 MiB in all.
@@ -20,28 +21,28 @@ const WRITE_BACK_BYTES_MAX: usize = 16 << 20;
 pub struct StorageOptions {
     /// Size of the cache of durable log entries, in bytes. Entries that are not yet durable are kept in addition.
     pub log_cache_bytes: usize,
-    /// Size of a write buffer of the log, in bytes. Up to three are in use.
+    /// Size of each RocksDB write buffer for the log, in bytes. Up to three such buffers exist at once.
     pub log_buffer_bytes: usize,
-    /// Total size of the write buffers of all tables, in bytes. The same amount may be in use while buffers are flushed.
+    /// Total size of the write buffers of all tables, in bytes. Buffers that are being flushed may use the same amount again.
     pub state_buffer_bytes: usize,
-    /// Size of a write-back buffer, which collects changes of the tables before they go to the write buffers, in bytes. Two are in use,
-    /// and a copy of one while it is written.
+    /// Size of each write-back buffer, in bytes. Such a buffer collects table changes before they go to RocksDB's write buffers. Up to
+    /// three times this size is in use: two buffers, plus a copy of the buffer that is being written.
     pub write_back_bytes: usize,
     /// Size of the block cache shared by both databases, in bytes.
     pub block_cache_bytes: usize,
-    /// Number of snapshots kept. Each one keeps database files that the tables no longer need.
+    /// Number of snapshots to keep. Each snapshot costs disk space, because it retains database files that the tables no longer need.
     pub snapshots_kept: usize,
     /// Disk space that must remain free after receiving a snapshot from a peer, in bytes.
     pub disk_reserve_bytes: u64,
 }
 
 impl StorageOptions {
-    /// Memory that [`default`](Self::default) divides.
+    /// Amount of memory that [`default`](Self::default) divides among caches and write buffers.
     pub const MEMORY_BYTES_DEFAULT: u64 = 160 << 20;
-    /// Smallest useful memory. With less, each table would write many small files.
+    /// Smallest useful amount of memory for caches and write buffers. With less, each table would write many small files.
     pub const MEMORY_BYTES_MIN: u64 = 32 << 20;
 
-    /// Divides memory among caches and write buffers. All of it is in use only under load.
+    /// Returns options that divide `bytes` of memory among caches and write buffers. The node uses the full amount only under load.
     pub fn for_memory(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let log_cache_bytes = (bytes / 8).min(LOG_CACHE_BYTES_MAX);

@@ -5,19 +5,20 @@
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// Delay that a transfer may make up for. Without it, each late timer would reduce the rate.
+/// A transfer that falls behind may send faster to catch up, but only by this much time. Without this allowance, each late timer would
+/// reduce the rate.
 const CATCH_UP_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// Spreads the chunks of a transfer over time.
 #[derive(Debug)]
 pub struct RateLimiter {
     bytes_per_second: u32,
-    /// Time of the next chunk.
+    /// Earliest time at which the next chunk may be sent.
     next: Instant,
 }
 
 impl RateLimiter {
-    /// Returns a pace for one transfer, which begins now.
+    /// Creates a rate limiter for one transfer, which begins now.
     pub fn new(bytes_per_second: u32) -> Self {
         Self { bytes_per_second: bytes_per_second.max(1), next: Instant::now() }
     }
@@ -25,7 +26,7 @@ impl RateLimiter {
     /// Waits until a chunk of this size may be sent.
     pub async fn wait(&mut self, bytes: usize) {
         let now = Instant::now();
-        // After a long delay, the rest does not follow in a burst.
+        // Limit how much lost time is made up for, so that a long delay is not followed by a burst of chunks.
         self.next = self.next.max(now.checked_sub(CATCH_UP_DELAY_MAX).unwrap_or(now));
         sleep_until(self.next).await;
         self.next += Duration::from_secs(bytes as u64) / self.bytes_per_second;

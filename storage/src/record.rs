@@ -16,12 +16,13 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// The log position of the tables, written in the same batch as the changes up to it.
+/// The log position up to which entries have been applied to the tables. It is written in the same batch as the changes that those entries
+/// made.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AppliedState {
     /// The last applied entry.
     pub last: Option<LogPosition>,
-    /// The membership as of that entry, in the Raft layer's encoding.
+    /// The membership as of the last applied entry, in the Raft layer's encoding.
     pub membership: Vec<u8>,
 }
 
@@ -32,7 +33,7 @@ impl AppliedState {
     }
 }
 
-/// The owner of a data folder.
+/// Identifies the node and cluster that a data folder belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Identity {
     /// Format version of the folder.

@@ -1,7 +1,7 @@
 //! RocksDB settings, with the reason for each, and conversion of RocksDB errors.
 //!
 //! The log and the tables are separate databases, because the log is synced and short-lived while the tables are neither. They share one
-//! block cache. Files are checked when a database opens, so that damage shows at the start.
+//! block cache. Files are checked when a database opens, so that damage is detected at startup.
 
 mod manifest;
 
@@ -24,29 +24,33 @@ pub(crate) const LOG_META_COLUMN_FAMILY: &str = "meta";
 const OPEN_FILES_MAX: i32 = 256;
 /// Number of write-ahead log files kept for reuse. Overwriting a file syncs faster than appending to one.
 const RECYCLED_WAL_FILES: usize = 4;
-/// A file is compacted if this many of [`TOMBSTONE_WINDOW`] consecutive entries are deletions. Queues leave such files behind.
+/// A file is compacted if any [`TOMBSTONE_WINDOW`] consecutive entries in it include this many deletions. Tables that serve as queues
+/// produce such files.
 const TOMBSTONES_IN_WINDOW: usize = 512;
 const TOMBSTONE_WINDOW: usize = 1024;
-/// Large tables that are not compacted early. Retention deletes their oldest keys while new ones arrive, so each new file overlaps the
-/// whole table, and would have all of it rewritten.
+/// Large tables whose files are not compacted early, even if they contain many deletions. Their oldest keys expire while new keys arrive,
+/// so each new file spans the table's whole key range. Compacting such a file would rewrite the whole table.
 const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 4] = [Table::Tasks, Table::Status, Table::Runs, Table::Ended];
 
-/// Compression of the tables, the same in all levels. Tasks get ascending ids, so a file of theirs overlaps no other, and RocksDB moves it
-/// to the next level without rewriting it. It does so only if both levels have the same compression.
+/// Compression for the tables. All RocksDB levels use the same compression, because only then can RocksDB move a file to the next level
+/// without rewriting it. Files that hold tasks qualify for such a move: task ids ascend, so these files do not overlap.
 const TABLE_COMPRESSION: DBCompressionType = DBCompressionType::Lz4;
-/// Number of new files of a table that are merged into older ones at once. More files save writes, but each read looks into all of them.
+/// Number of new (level 0) files at which RocksDB merges them into the table's older files. A higher number saves writes, but each read
+/// must check every level 0 file.
 const LEVEL0_COMPACTION_TRIGGER: i32 = 4;
 
-/// The block cache has four shards. RocksDB's default makes them as small as 512 KiB, and a file's filter can have twice that. A filter
-/// that does not fit into its shard is read again for every key.
+/// Splits the block cache into four shards. RocksDB's default shards can be as small as 512 KiB, while a file's Bloom filter can be twice
+/// that size. A filter that does not fit into its shard is read again for every lookup.
 const CACHE_SHARD_BITS: i32 = 2;
-/// Size of the filter for the write buffer of remembered replies, as a share of all write buffers. Nearly every search there finds nothing.
+/// Size of the Bloom filter for the write buffer of the `Requests` table, as a fraction of the total write buffer size. This table stores
+/// replies for retried requests. It has a filter because nearly every lookup in it finds nothing.
 const REQUESTS_BLOOM_FILTER_SIZE_RATIO: f64 = 0.005;
 
-/// Options that the crate has no function for.
+/// RocksDB options for which the `rocksdb` crate has no setter.
 ///
-/// When any snapshot is released, RocksDB 11.8 rewrites each file that overlaps no older one, only to set its sequence numbers to zero
-/// (`ComputeBottommostFilesMarkedForCompaction`). With ascending ids, that is every file of tasks. The longest delay turns this off.
+/// When any snapshot is released, RocksDB 11.8 rewrites each file that overlaps no older file, only to set its sequence numbers to zero
+/// (`ComputeBottommostFilesMarkedForCompaction`). Task ids ascend, so this would affect every file that holds tasks. Setting the delay to
+/// its maximum turns these rewrites off.
 const EXTRA_ROCKSDB_OPTIONS: &str = "bottommost_file_compaction_delay=4294967295";
 
 /// State shared by the databases of a data folder.
@@ -69,9 +73,10 @@ impl DbFactory {
     }
 
     fn common_options(&self) -> Options {
-        // Cannot fail: the text is constant, and every test opens a database with it.
+        // Parsing cannot fail, because the string is constant and every test opens a database with it.
         let mut o = Options::default().get_options_from_string(EXTRA_ROCKSDB_OPTIONS).expect("the options are valid");
-        // The caller decides whether the database is new: one that lost its CURRENT file must not be created again.
+        // Do not create a missing database unless the caller overrides this option. Otherwise a database that lost its CURRENT file would
+        // be recreated as empty.
         o.create_if_missing(false);
         o.create_missing_column_families(true);
         o.set_paranoid_checks(true);
@@ -82,7 +87,7 @@ impl DbFactory {
         o.set_bytes_per_sync(1 << 20);
         o.set_stats_dump_period_sec(0);
         o.set_stats_persist_period_sec(0);
-        // Column families share one write-ahead log or have none. Flushing them together keeps them consistent.
+        // Flush all column families together, so that they stay consistent with each other, with or without a write-ahead log.
         o.set_atomic_flush(true);
         o.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, log_rocksdb_message));
         o
@@ -103,7 +108,8 @@ impl DbFactory {
     pub(crate) fn open_log(&self, path: &Path, create: bool) -> Result<DB> {
         let mut o = self.common_options();
         o.create_if_missing(create);
-        // A crash leaves a torn record at the end. `log::sync_marker` detects any greater loss.
+        // Recover up to the first bad record, because a crash can leave a partly written record at the end. `log::sync_marker` detects
+        // whether synced writes were lost too.
         o.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         o.set_recycle_log_file_num(RECYCLED_WAL_FILES);
         let entries = self.log_entries_options();
@@ -122,7 +128,8 @@ impl DbFactory {
         let mut o = self.common_options();
         o.set_write_buffer_size(self.options.log_buffer_bytes);
         o.set_max_write_buffer_number(3);
-        // Entries arrive in order, so level 0 files move down without a rewrite. There, a purge drops whole files.
+        // Move files out of level 0 early, because a purge can drop whole files in the other levels. The move needs no rewrite, because
+        // entries arrive in key order.
         o.set_level_zero_file_num_compaction_trigger(2);
         o.set_target_file_size_base(self.options.log_buffer_bytes as u64);
         // Entries are short-lived and read from memory, so compression is not worth its cost.
@@ -138,8 +145,9 @@ impl DbFactory {
         let names = Table::ALL.iter().map(|t| t.name()).chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
         let mut names: BTreeSet<String> = names.map(str::to_owned).collect();
         manifest::check(path, remedy)?;
-        // A newer release has more tables, which are empty until the cluster is upgraded. RocksDB opens a database only with all of them.
-        // If they cannot be listed, opening it says why.
+        // Also open the tables that this release does not know, because RocksDB requires opening all column families. A newer release may
+        // have added tables, which stay empty until the cluster is upgraded. An error from the listing is ignored, because opening the
+        // database then reports the cause.
         names.extend(DB::list_cf(&o, path).unwrap_or_default());
         let cfs = names.iter().map(|name| ColumnFamilyDescriptor::new(name, self.table_options(name)));
         let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| convert_open_error(path, &e, remedy))?;
@@ -161,8 +169,8 @@ impl DbFactory {
             o.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW, TOMBSTONES_IN_WINDOW, 0.5);
         }
         if name == Table::Audit.name() {
-            // For a year it only grows at its end. Level compaction in RocksDB 11.8 never merges files that do not overlap, so each
-            // snapshot would leave another small one.
+            // Use universal compaction, because the audit table only grows during its first year. Level compaction in RocksDB 11.8 never
+            // merges files that do not overlap, so each snapshot would leave another small file.
             o.set_compaction_style(DBCompactionStyle::Universal);
         }
         if name == Table::Requests.name() {
@@ -174,12 +182,13 @@ impl DbFactory {
 
     fn state_options(&self) -> Options {
         let mut o = self.common_options();
-        // Limit for all tables together. One table may use all of it: a flush includes all of them, so a limit of its own would flush the
-        // others early. With large payloads, nearly everything is in one table.
+        // Limit the write buffers of all tables together, and let a single table use the whole amount. A lower limit per table would flush
+        // the other tables early, because all tables are flushed together. This matters with large payloads, where one table holds nearly
+        // all data.
         o.set_db_write_buffer_size(self.options.state_buffer_bytes);
         o.set_write_buffer_size(self.options.state_buffer_bytes);
         o.set_max_write_buffer_number(3);
-        // There are many tables, most of them small.
+        // Allocate buffer memory in small blocks, because there are many tables and most of them are small.
         o.set_arena_block_size(128 << 10);
         o.set_target_file_size_base(16 << 20);
         o.set_max_bytes_for_level_base(64 << 20);
@@ -198,7 +207,7 @@ fn log_rocksdb_message(level: LogLevel, message: &str) {
     match level {
         LogLevel::Error | LogLevel::Fatal => tracing::error!(message, "rocksdb"),
         LogLevel::Warn => tracing::warn!(message, "rocksdb"),
-        // RocksDB logs headers at any level: thousands of lines of settings at each start.
+        // Log everything else at trace level, because RocksDB emits thousands of lines of settings at each start, whatever its log level.
         _ => tracing::trace!(message, "rocksdb"),
     }
 }
@@ -206,7 +215,7 @@ fn log_rocksdb_message(level: LogLevel, message: &str) {
 /// Checks that all files of a database exist and have the expected size. RocksDB checks most files only when it reads them, which may
 /// be much later.
 fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
-    // A running compaction could otherwise remove files during the check.
+    // Disable file deletions, because a running compaction could otherwise remove files during the check.
     db.disable_file_deletions().map_err(|e| convert_open_error(folder, &e, remedy))?;
     let files = db.live_files().map_err(|e| convert_open_error(folder, &e, remedy))?;
     for file in files {
@@ -216,7 +225,7 @@ fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
     Ok(db)
 }
 
-/// Returns the file named in a RocksDB error message, or the database's folder if there is none.
+/// Returns the file named in a RocksDB error message, or the database's folder if the message names no file.
 fn file_in_error_message(folder: &Path, message: &str) -> PathBuf {
     let punctuation = |c| matches!(c, ':' | ',' | '"' | '\'' | '(' | ')');
     let inside = |w: &&str| Path::new(w).starts_with(folder) && Path::new(w) != folder;
@@ -243,7 +252,8 @@ pub(crate) fn convert_error(
     StorageError::Database { path: folder.to_owned(), action, problem: message }
 }
 
-/// Converts an error from opening a database. Anything but an I/O error, such as a full disk or missing access, counts as damage.
+/// Converts an error from opening a database. I/O errors (a full disk, missing permissions) and unsupported operations do not count as
+/// damage. Missing files and all other errors do.
 fn convert_open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -> StorageError {
     let message = e.to_string();
     match e.kind() {

@@ -16,24 +16,24 @@ use std::path::Path;
 use x509_parser::certificate::X509Certificate;
 use zeroize::Zeroizing;
 
-/// Separates keys derived by this program from those that others derive from the same key.
+/// HKDF salt. It ensures that this program derives different keys than other programs that use the same private key.
 const KEY_DERIVATION_SALT: &[u8] = b"sched cluster key 1";
-/// Maximum number of certificates in a key file: the cluster's own and a few authorities above it.
-// rustls accepts six authorities between a certificate and the trusted one.
+/// Maximum number of certificates in a key file: the cluster's own certificate plus its chain of issuing authorities.
+// The limit comes from rustls, which accepts six intermediate authorities between a node's certificate and the trusted certificate.
 const CERTIFICATES_MAX: usize = 7;
 
 /// A P-256 private key with its certificate, which is the cluster's certificate authority.
 ///
-/// Its certificate is self-signed, or comes from another authority. Then the key file also contains the certificates of the authorities
-/// above it, in order.
+/// The certificate is either self-signed or issued by another authority. In the second case, the key file also contains the certificates of
+/// the authorities above it, in order.
 pub struct ClusterKey {
     issuer: Issuer<'static, KeyPair>,
-    /// The cluster's certificate, then those of the authorities above it.
+    /// The cluster's certificate, followed by the certificates of its issuing authorities.
     chain: Vec<CertificateDer<'static>>,
     fingerprint: Fingerprint,
     /// Source of all derived keys.
     root: Prk,
-    /// Hash of the admin token's secret, to check callers.
+    /// Hash of the admin token's secret. It is used to verify the tokens that callers present.
     admin: SecretHash,
 }
 
@@ -41,19 +41,19 @@ impl ClusterKey {
     /// Returns a new key with a self-signed certificate.
     ///
     /// # Errors
-    /// The system has no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub fn generate() -> Result<Self> {
         let key = pkcs8::generate_private_key()?;
         let certificate = ca_certificate_params(&key).self_signed(&key)?;
         Self::new(key, vec![certificate.into()])
     }
 
-    /// Returns a new key whose certificate this key signs. So clients that know only this key's fingerprint accept the new key's nodes,
-    /// too.
+    /// Generates a new cluster key, and signs its certificate with this key. So clients that know only this key's fingerprint also accept
+    /// nodes that use the new key.
     ///
     /// # Errors
-    /// The system has no random numbers, there are too many certificates above the new one, or this key's certificate allows no authority
-    /// below it.
+    /// Fails if the system's random number generator is unavailable, the certificate chain would get too long, or this key's certificate
+    /// does not allow subordinate authorities.
     pub fn generate_successor(&self) -> Result<Self> {
         if self.chain.len() >= CERTIFICATES_MAX {
             return Err(TrustError::Key(format!(
@@ -76,7 +76,7 @@ impl ClusterKey {
     /// Reads a key and its certificates in PEM.
     ///
     /// # Errors
-    /// The key is not a P-256 key in PKCS#8, the first certificate does not belong to it, or it cannot certify nodes.
+    /// Fails if the key is not a P-256 key in PKCS#8, or if the first certificate does not match the key or cannot issue node certificates.
     pub fn from_pem(text: &str) -> Result<Self> {
         let blocks = pkcs8::parse_pem_blocks(text)?;
         let key = pkcs8::private_key(&blocks)?;
@@ -111,7 +111,7 @@ impl ClusterKey {
         text
     }
 
-    /// Returns the certificates in PEM, the cluster's own first. They are public.
+    /// Returns the certificates in PEM format, starting with the cluster's own certificate. They contain nothing secret.
     pub fn certificates(&self) -> String {
         to_pem(&self.chain)
     }
@@ -124,7 +124,7 @@ impl ClusterKey {
     /// Reads a key file. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// The file cannot be read, others can read it, or [`from_pem`](Self::from_pem) refuses it.
+    /// Fails if the file cannot be read, other users can read it, or [`from_pem`](Self::from_pem) rejects its contents.
     pub fn read(path: &Path) -> Result<Option<Self>> {
         let Some(text) = files::read_private(path)? else {
             return Ok(None);
@@ -135,7 +135,7 @@ impl ClusterKey {
     /// Reads a key file, or creates it with a new key. Processes that do so at the same time get the same key.
     ///
     /// # Errors
-    /// As [`read`](Self::read), or the file cannot be written.
+    /// Fails in the same cases as [`read`](Self::read), or if the file cannot be written.
     pub fn read_or_create(path: &Path) -> Result<Self> {
         if let Some(key) = Self::read(path)? {
             return Ok(key);
@@ -147,10 +147,10 @@ impl ClusterKey {
         Self::read(path)?.ok_or_else(|| TrustError::invalid_file(path, "disappeared"))
     }
 
-    /// Writes a key file that only this user can read. A file with the same key stays as it is.
+    /// Writes a key file that only this user can read. Does nothing if the file already contains this key.
     ///
     /// # Errors
-    /// The file cannot be written, or contains another key.
+    /// Fails if the file cannot be written, or contains another key.
     pub fn save(&self, path: &Path) -> Result<()> {
         if files::create_private_file(path, &self.to_pem())? {
             return Ok(());
@@ -169,7 +169,7 @@ impl ClusterKey {
     /// Returns the certificate that a node shows to clients and other nodes.
     ///
     /// # Errors
-    /// Clients would not accept certificates of this authority.
+    /// Fails if clients would reject certificates issued by this authority.
     pub fn issue_node_certificate(&self, key: &NodeKey, node: u64) -> Result<NodeCertificate> {
         let certificate = self.sign(&node_key::node_certificate_params(node)?, key)?;
         match certificate.verify(self.fingerprint) {
@@ -182,12 +182,13 @@ impl ClusterKey {
         Ok(NodeCertificate::new(params.signed_by(key.key_pair(), &self.issuer)?, &self.chain, key))
     }
 
-    /// Returns the admin token. Every holder of the key can compute it, and no record of it exists.
+    /// Returns the admin token. It is not stored anywhere, because anyone who has the cluster key can derive it.
     pub fn admin_token(&self) -> Token {
         Token::new(self.fingerprint(), ADMIN_TOKEN_ID, admin_secret(&self.root))
     }
 
-    /// Whether a token is the admin token of this key. Its fingerprint does not matter, because users can replace it.
+    /// Whether `token` is the admin token derived from this key. The cluster fingerprint in the token is ignored, because users can
+    /// override it.
     pub fn is_admin_token(&self, token: &Token) -> bool {
         token.is_admin() && self.admin.matches(token)
     }
@@ -231,10 +232,10 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
-/// Returns the content of a cluster's certificate.
+/// Returns the parameters for the cluster's CA certificate.
 fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
-    // Browsers and OpenSSL confuse authorities that have the same name.
+    // Put a hash of the key into the name, because browsers and OpenSSL confuse certificate authorities that have the same name.
     let id = encode_base32(&sha256(&key.subject_public_key_info())[..5]);
     params.distinguished_name.push(DnType::CommonName, format!("sched cluster {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -248,7 +249,7 @@ fn no_certificate_error() -> TrustError {
     TrustError::Key("contains no certificate; expected the key and its certificate, as from `schednode key`".to_owned())
 }
 
-/// Checks that the certificates of a key file belong to its key and to each other.
+/// Checks that the first certificate matches `key` and may issue certificates, and that each certificate names the next one as its issuer.
 fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
     let refuse = |problem: String| Err(TrustError::Key(problem));
     if chain.len() > CERTIFICATES_MAX {
@@ -271,7 +272,8 @@ fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
             "the first certificate is not that of a certificate authority, so it cannot certify nodes".to_owned(),
         );
     }
-    // rcgen panics at an empty part, and writes only one part of each kind into the nodes' certificates.
+    // Reject subjects that rcgen cannot handle. It panics on an empty name component, and copies only one attribute of each type into node
+    // certificates.
     let kinds: Vec<_> = own.subject().iter_attributes().map(|part| part.attr_type()).collect();
     let is_repeated = kinds.iter().enumerate().any(|(index, kind)| kinds[..index].contains(kind));
     if is_repeated || own.subject().iter().any(|part| part.iter().count() != 1) {

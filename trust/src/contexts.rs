@@ -29,7 +29,7 @@ pub struct ClusterLogin {
 /// token = "sched_…"
 /// ```
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-// A release that does not know a field would drop it at the next change.
+// Reject unknown fields, because an older release would otherwise drop them silently when it rewrites the file.
 #[serde(deny_unknown_fields)]
 pub struct SavedClusterLogins {
     /// Name of the context to use by default.
@@ -44,7 +44,7 @@ impl SavedClusterLogins {
     /// Reads the file. If it does not exist, there are no contexts.
     ///
     /// # Errors
-    /// The file cannot be read, others can read it, or it has an unknown field or a damaged token.
+    /// Fails if the file cannot be read, other users can read it, or it has an unknown field or a damaged token.
     pub fn read(path: &Path) -> Result<Self> {
         match files::read_private(path)? {
             Some(text) => Self::parse(&text).map_err(|problem| TrustError::invalid_file(path, problem)),
@@ -52,10 +52,10 @@ impl SavedClusterLogins {
         }
     }
 
-    /// Changes the file. Changes by several processes at the same time follow each other.
+    /// Reads the file, applies `change`, and writes the file back. A lock serializes concurrent updates from several processes.
     ///
     /// # Errors
-    /// As [`read`](Self::read), or the file cannot be written.
+    /// Fails in the same cases as [`read`](Self::read), or if the file cannot be written.
     pub fn update(path: &Path, change: impl FnOnce(&mut Self)) -> Result<()> {
         let _lock = files::lock_folder(path)?;
         let mut contexts = Self::read(path)?;
@@ -67,7 +67,7 @@ impl SavedClusterLogins {
 
     fn parse(text: &str) -> Result<Self, String> {
         toml::from_str(text).map_err(|error| {
-            // The error's own text quotes the line, and with it a token.
+            // Report only the line number and the message, because the full error quotes the line, which may contain a token.
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             format!("line {}: {}", before.matches('\n').count() + 1, error.message())
         })

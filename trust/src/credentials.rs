@@ -17,7 +17,7 @@ const TRUST_ENV_VAR: &str = "SCHED_TRUST";
 #[derive(Clone, Debug)]
 pub struct Credentials {
     source: Source,
-    /// Replaces the fingerprint in the token.
+    /// If set, overrides the cluster fingerprint that the token contains.
     trust: Option<Fingerprint>,
     endpoints: Vec<String>,
 }
@@ -27,30 +27,30 @@ enum Source {
     Token(Token),
     /// A file with a token.
     File(PathBuf),
-    /// A file with a cluster key, which gives the admin token.
+    /// A file with a cluster key, from which the admin token is derived.
     Key(PathBuf),
 }
 
 /// Why a client has no token.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// There is none in any of the places.
+    /// No token or cluster key was found in any of the places searched.
     #[error(
         "no credentials found; run `schedcli login`, or set {TOKEN_ENV_VAR} or {TOKEN_FILE_ENV_VAR}, or on a node's machine {DATA_DIR_ENV_VAR}"
     )]
     Missing,
-    /// A variable contains no token.
+    /// The environment variable `SCHED_TOKEN` does not contain a valid token.
     #[error("{TOKEN_ENV_VAR}: {0}")]
     Variable(TokenError),
-    /// A variable contains no fingerprint.
+    /// The environment variable `SCHED_TRUST` does not contain a valid fingerprint.
     #[error("{TRUST_ENV_VAR}: {0}")]
     Trust(ParseFingerprintError),
-    /// The context does not exist.
+    /// The requested context (saved login) does not exist.
     #[error("there is no context {name:?}; known contexts: {}", known.join(", "))]
     Context {
         /// The requested context.
         name: String,
-        /// The existing ones.
+        /// Names of the existing contexts.
         known: Vec<String>,
     },
     /// A file cannot be used.
@@ -69,17 +69,18 @@ impl Credentials {
         Self { source, trust: None, endpoints: Vec::new() }
     }
 
-    /// Returns the credentials of the holder of a cluster key, which is an admin.
+    /// Returns admin credentials that are derived from the cluster key in the file `path`.
     pub fn from_cluster_key_file(path: &Path) -> Self {
         Self::new(Source::Key(path.to_owned()))
     }
 
-    /// Whether these are the user's own cluster key, that of a cluster which the user has started on this machine.
+    /// Whether these credentials come from the user's own cluster key file. That file holds the key for the clusters that the user starts
+    /// on this machine.
     pub fn is_own_cluster_key(&self, environment: Environment<'_>) -> bool {
         matches!(&self.source, Source::Key(path) if Some(path) == paths::user_cluster_key_path(environment).as_ref())
     }
 
-    /// Finds the credentials. The first of these counts:
+    /// Finds the credentials. It uses the first of these sources that exists:
     ///
     /// 1. `context`, which the user has named in this call
     /// 2. the token in `SCHED_TOKEN`
@@ -91,7 +92,8 @@ impl Credentials {
     /// `SCHED_TRUST` replaces the fingerprint in the token.
     ///
     /// # Errors
-    /// There are none, or the first ones are unusable. Later ones are not tried then: they may have other rights.
+    /// Fails if no source exists, or if the first existing source is unusable. It does not fall back to a later source, because that source
+    /// may grant different rights.
     pub fn find(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
         let mut found = Self::find_token(environment, context)?;
         if let Some(trust) = environment(TRUST_ENV_VAR) {
@@ -126,11 +128,11 @@ impl Credentials {
         key.map(|path| Self::new(Source::Key(path))).ok_or(CredentialsError::Missing)
     }
 
-    /// Finds credentials for a cluster on this machine. If there are none, creates the user's own cluster key, as the first node does: so a
-    /// client can start before the nodes.
+    /// Finds credentials for a cluster on this machine. If it finds no credentials, it creates the user's own cluster key, as the first
+    /// node would. This lets a client start before the nodes.
     ///
     /// # Errors
-    /// See [`find`](Self::find). The key cannot be created.
+    /// Fails if [`find`](Self::find) finds unusable credentials, or if the key cannot be created.
     pub fn find_or_create(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
         match (Self::find(environment, context), paths::user_cluster_key_path(environment)) {
             (Err(CredentialsError::Missing), Some(path)) => {
@@ -141,22 +143,23 @@ impl Credentials {
         }
     }
 
-    /// Whether they are a cluster key, because the user has no token.
+    /// Whether these credentials come from a cluster key, which is the fallback if the user has no token.
     pub fn is_cluster_key(&self) -> bool {
         matches!(self.source, Source::Key(_))
     }
 
-    /// Returns the node addresses of the context; empty without a context.
+    /// Returns the node addresses from the saved login (context). The list is empty if the credentials come from another source.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
-    /// Returns the token. Reads its file again each time, so that clients notice a new one: call it for each connection.
+    /// Returns the token. If the token comes from a file, each call reads the file again. Call this for each connection, so that a replaced
+    /// token takes effect.
     ///
     /// The client must verify that the server belongs to [`Token::cluster`] before it sends the token.
     ///
     /// # Errors
-    /// The file cannot be read or contains no token.
+    /// Fails if the file cannot be read or contains no token.
     pub fn token(&self) -> Result<Token, TrustError> {
         let missing = |path| TrustError::invalid_file(path, "does not exist");
         let mut token = match &self.source {

@@ -13,11 +13,11 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 
 /// Returns the endpoint for an address, `host:port`, ready to [`connect`](Endpoint::connect) after further options are set.
 ///
-/// A node passes its own certificate to other nodes, and everyone else passes `None`. The timeout covers first the connection and then the
-/// handshake: a stopped process still accepts connections, but never answers.
+/// A node that dials another node passes its own `certificate`. All other callers pass `None`. The timeout applies to the TCP connection
+/// and again to the TLS handshake, because a suspended process still accepts connections, but never answers.
 ///
 /// # Errors
-/// The address is invalid.
+/// Fails if the address is invalid.
 pub fn endpoint(
     address: &str,
     trusted: TrustAnchor,
@@ -34,7 +34,8 @@ pub fn endpoint(
         .tls_config_with_verifier(tls, Arc::new(trusted))
 }
 
-/// Whether an address, `host:port`, can be reached from this machine only. Names other than `localhost` can mean another machine.
+/// Whether an address, `host:port`, can be reached from this machine only. Returns `false` for all host names except `localhost`, because
+/// they may resolve to another machine.
 pub fn is_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');

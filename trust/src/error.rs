@@ -43,7 +43,7 @@ impl TrustError {
         Self::File { path: path.to_owned(), problem: problem.into() }
     }
 
-    /// Names the file from which a key or certificate was read.
+    /// Adds `path` to this error, to show which file the key or certificate came from.
     pub(crate) fn with_file_path(self, path: &Path) -> Self {
         match self {
             Self::Key(problem) => Self::invalid_file(path, problem),

@@ -1,7 +1,7 @@
-//! Files with secrets. Only their owner may read them.
+//! Files that contain secrets. Only their owner may read them.
 //!
-//! A new file appears under its name complete and synced, or not at all, so that a crash leaves no half of a key, and processes that start
-//! at the same time agree on one.
+//! Files are created atomically: a new file appears complete and synced, or not at all. So a crash never leaves a partial key, and
+//! processes that start at the same time end up with the same key.
 
 use crate::error::{Result, TrustError};
 use rustix::fs::OFlags;
@@ -12,33 +12,33 @@ use std::path::Path;
 use tempfile::{Builder, NamedTempFile};
 use zeroize::Zeroizing;
 
-/// Maximum size of a file: far more than a key, a chain of certificates or a hundred contexts need.
+/// Maximum file size. It is ample for a key, a certificate chain or a hundred saved logins (contexts).
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Reads a file that only its owner may read. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// The file cannot be read, others can read it, or it belongs to another user.
+/// Fails if the file cannot be read, other users can read it, or it belongs to another user.
 pub(crate) fn read_private(path: &Path) -> Result<Option<Zeroizing<String>>> {
     read_checked(path, |meta| check_access(path, meta))
 }
 
-/// Reads a file that others may read too. Returns `None` if it does not exist.
+/// Reads a file without checking its owner or permissions. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// The file cannot be read.
+/// Fails if the file cannot be read.
 pub(crate) fn read(path: &Path) -> Result<Option<Zeroizing<String>>> {
     read_checked(path, |_| Ok(()))
 }
 
 fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Result<Option<Zeroizing<String>>> {
-    // A named pipe without a writer would block.
+    // Open in non-blocking mode, because opening a named pipe that has no writer would otherwise hang.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(|e| TrustError::io(path, "open", e))?,
     };
-    // The metadata of the open file, which cannot be exchanged between check and use.
+    // Read the metadata from the open file instead of the path, so that the file cannot be swapped between check and use.
     let meta = file.metadata().map_err(|e| TrustError::io(path, "read the owner", e))?;
     if !meta.is_file() {
         return Err(TrustError::invalid_file(path, "is not a file"));
@@ -57,7 +57,7 @@ fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Res
     }
 }
 
-/// Checks that only the owner has access. A file of root may be readable by a group, as in mounted secrets.
+/// Checks that only the owner has access. As an exception, a file that root owns may be group-readable, as is common for mounted secrets.
 fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
     let (owner, this) = (meta.uid(), rustix::process::geteuid());
     if owner != 0 && owner != this.as_raw() && !this.is_root() {
@@ -76,34 +76,34 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
     Ok(())
 }
 
-/// Creates a file that only this user may read, and its folder. Returns `false` if the file exists already.
+/// Creates a file that only this user may read, and creates its folder if needed. Returns `false` if the file exists already.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if the file cannot be written.
 pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
     let file = write_temp_file(path, text, None)?;
     match file.persist_noclobber(path) {
-        // The other process may not have synced it yet.
+        // Sync the folder anyway, because the process that created the file may not have done so yet.
         Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists => sync_folder(path).map(|()| false),
         Err(e) => Err(TrustError::io(path, "create", e.error)),
         Ok(_) => sync_folder(path).map(|()| true),
     }
 }
 
-/// Replaces a file, or creates it, so that only its owner may read it: the user with this id, or else this user.
+/// Creates or replaces a file that only its owner may read. `owner` is the owner's user id; `None` means the current user.
 ///
 /// # Errors
-/// The file cannot be written. Then the old one is unchanged.
+/// Fails if the file cannot be written. An existing file is then unchanged.
 pub fn replace_private_file(path: &Path, text: &str, owner: Option<u32>) -> Result<()> {
     let file = write_temp_file(path, text, owner)?;
     file.persist(path).map_err(|e| TrustError::io(path, "replace", e.error))?;
     sync_folder(path)
 }
 
-/// Locks the folder of a file until the returned value is dropped, and creates it if it does not exist.
+/// Locks the folder that contains `path` until the returned value is dropped. Creates the folder if it does not exist.
 ///
 /// # Errors
-/// The folder cannot be created or locked.
+/// Fails if the folder cannot be created or locked.
 pub(crate) fn lock_folder(path: &Path) -> Result<File> {
     let folder = create_folder(path)?;
     let opened = File::open(folder).map_err(|e| TrustError::io(folder, "open", e))?;
@@ -136,7 +136,7 @@ fn create_folder(path: &Path) -> Result<&Path> {
     Ok(folder)
 }
 
-/// Makes the name of a file or folder durable.
+/// Syncs the folder that contains `path`, so that the directory entry for `path` survives a crash.
 fn sync_folder(path: &Path) -> Result<()> {
     let folder = parent_folder(path);
     let synced = File::open(folder).and_then(|folder| folder.sync_all());
@@ -151,7 +151,8 @@ fn parent_folder(path: &Path) -> &Path {
     }
 }
 
-/// Whether a file exists. One in a folder without access counts: opening it gives the error.
+/// Whether a file exists. Also returns `true` if its folder is inaccessible, so that the caller tries to open the file and reports that
+/// error.
 pub(crate) fn exists(path: &Path) -> bool {
     !matches!(fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound)
 }

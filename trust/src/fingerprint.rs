@@ -54,21 +54,21 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     hash
 }
 
-/// Writes bytes in base32, in lower case: a double click selects all of it, and it survives being read aloud.
+/// Encodes bytes as lower-case base32. Such a string can be selected with a double click, and is easy to read aloud.
 pub(crate) fn encode_base32(bytes: &[u8]) -> String {
     BASE32_NOPAD_NOCASE.encode(bytes).to_ascii_lowercase()
 }
 
-/// Reads exactly `N` bytes. Each value has one form, except for upper and lower case.
+/// Decodes a base32 string into exactly `N` bytes. Accepts only the canonical encoding, in upper or lower case.
 pub(crate) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
-    // Before decoding, so that the length of the input limits the memory.
+    // Check the length before decoding, so that a long input cannot cause a large allocation.
     if text.len() != BASE32_NOPAD_NOCASE.encode_len(N) {
         return None;
     }
     BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok()?.try_into().ok()
 }
 
-/// Identifies a node's key: the SHA-256 of the public key (`SubjectPublicKeyInfo`). No key has the default.
+/// Identifies a node's key: the SHA-256 of the public key (`SubjectPublicKeyInfo`). The default value, all zeros, matches no real key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct KeyHash(pub [u8; 32]);
 

@@ -1,8 +1,9 @@
 //! Keys, certificates, fingerprints and tokens: authentication of callers, and of the cluster to its clients.
 //!
-//! - The [`ClusterKey`] creates a cluster. It is a certificate authority, and the [`Fingerprint`] of its certificate identifies the cluster.
+//! - The [`ClusterKey`] creates a cluster. It is a certificate authority, and the [`Fingerprint`] of its certificate identifies the
+//!   cluster.
 //! - Each node has a [`NodeKey`]. The cluster key certifies it at every start ([`NodeCertificate`]).
-//! - Everyone else has a [`Token`], which contains the fingerprint. [`Credentials`] finds the one to use.
+//! - Everyone else has a [`Token`], which contains the fingerprint. [`Credentials`] finds the token that a client should use.
 //!
 //! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint()`] dials a port, and
 //! [`TrustAnchor`] decides whether the server may be trusted.
@@ -54,5 +55,5 @@ pub use token::{Secret, SecretHash, Token, TokenError};
 pub use trusted::{TrustAnchor, UntrustedServerError};
 pub use web::{WebCertificate, WebCertificateFiles};
 
-/// Name in the certificate of every node, and in every request to one.
+/// TLS server name that every node's certificate contains. Clients ask for this name, whatever address they dial.
 pub const CLUSTER_TLS_SERVER_NAME: &str = "sched.internal";

@@ -1,8 +1,9 @@
-//! Accepts connections: with TLS for the server, without it for [`PlaintextHandler`].
+//! Accepts connections on a port. TLS connections go to the server, and all other connections go to [`PlaintextHandler`].
 //!
-//! Until the handshake is complete, a client has proved nothing. So the time and the number of these connections are limited. At the limit
-//! a new connection replaces the oldest one of the network with the most of them. So a flood locks out only its own network, and health
-//! checks are answered however busy the server is.
+//! A client is unauthenticated until its handshake is complete, so pending handshakes are limited in duration and number. When the limit is
+//! reached, the listener picks the source network with the most pending handshakes, and closes the oldest pending connection from that
+//! network. So a flood of connections locks out only the network that it comes from, and health checks are answered however busy the server
+//! is.
 
 use crate::{PlaintextHandler, ServerTls};
 use std::cmp::Reverse;
@@ -19,9 +20,11 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Time until a new connection must have completed its handshake and been taken by the server, or have its plain response.
+/// Timeout for a new connection. Within it, a TLS connection must complete its handshake and be handed to the server. A plaintext
+/// connection must receive its response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Lowest limit of concurrent handshakes. A handshake takes about a millisecond, so a few clients never reach it.
+/// Minimum value for the limit on concurrent handshakes. A handshake takes about a millisecond, so a port with few clients never reaches
+/// this limit.
 const HANDSHAKE_LIMIT_MIN: usize = 256;
 /// First byte of a TLS connection: a record of the type "handshake". HTTP begins with a letter.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 22;
@@ -30,7 +33,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 type Connection = (TlsStream<TcpStream>, SocketAddr);
 
-/// Accepts the connections of a port until it is dropped.
+/// A listener that accepts connections on a port. Dropping the listener stops it.
 #[derive(Debug)]
 pub struct Listener {
     ready: mpsc::Receiver<Connection>,
@@ -38,20 +41,21 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts to accept the connections of a few clients. Needs a tokio runtime.
+    /// Starts to accept connections with the minimum handshake limit, which suits a port with few clients. Needs a tokio runtime.
     pub fn new(listener: TcpListener, tls: ServerTls, plain: PlaintextHandler) -> Self {
         Self::with_handshake_limit(0, listener, tls, plain)
     }
 
-    /// Starts to accept connections, with up to `clients` concurrent handshakes and a limit of at least 256. After a failover, all
-    /// workers connect at once. Needs a tokio runtime.
+    /// Starts to accept connections. The limit on concurrent handshakes is `clients`, but at least 256. A high limit matters after a
+    /// failover, when all workers connect at once. Needs a tokio runtime.
     pub fn with_handshake_limit(
         clients: usize,
         listener: TcpListener,
         tls: ServerTls,
         plain: PlaintextHandler,
     ) -> Self {
-        // The channel holds only one connection, so that few complete their handshake and then wait for a busy server.
+        // The channel holds only one connection. This limits the number of clients that have completed their handshake but must wait
+        // because the server is busy.
         let (sender, ready) = mpsc::channel(1);
         let port = ConnectionHandler { tls, plain, sender };
         let handshakes = PendingHandshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
@@ -90,18 +94,19 @@ async fn accept(listener: TcpListener, port: Arc<ConnectionHandler>, mut handsha
     }
 }
 
-/// Connections without a complete handshake.
+/// Connections that have not yet completed their TLS handshake.
 #[derive(Default)]
 struct PendingHandshakes {
     max: usize,
     tasks: JoinSet<()>,
-    /// Number of the newest one.
+    /// Sequence number of the newest handshake.
     last: u64,
-    /// The network and number of each task.
+    /// Source network and sequence number of each handshake task.
     running: HashMap<Id, (IpAddr, u64)>,
-    /// The tasks of each network, by number.
+    /// For each source network, its handshake tasks by sequence number.
     by_network: HashMap<IpAddr, BTreeMap<u64, AbortHandle>>,
-    /// The oldest task of each network, in the order in which they are replaced.
+    /// Candidates to abort when the limit is reached: the oldest handshake from each network. The network with the most handshakes sorts
+    /// first.
     surplus: BTreeSet<(Reverse<usize>, u64, IpAddr)>,
 }
 
@@ -130,7 +135,7 @@ impl PendingHandshakes {
         }
     }
 
-    /// Changes the tasks of a network, and its place in the surplus.
+    /// Applies `change` to the handshake tasks of a network, and updates the network's position in the eviction order (`surplus`).
     fn update_handshakes_of_network(&mut self, network: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>)) {
         let place = |tasks: &BTreeMap<u64, _>| Some((Reverse(tasks.len()), *tasks.keys().next()?, network));
         let mut tasks = self.by_network.remove(&network).unwrap_or_default();
@@ -145,7 +150,8 @@ impl PendingHandshakes {
     }
 }
 
-/// Returns the part of an address that a client cannot choose: every host has a whole /64 of IPv6 addresses.
+/// Returns the part of an IP address that a client cannot choose. For IPv4 that is the whole address. For IPv6 it is the /64 prefix,
+/// because every host controls a whole /64.
 fn network_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -177,7 +183,7 @@ impl ConnectionHandler {
             return self.plain.serve(stream).await;
         }
         let stream = self.tls.accept(stream).await?;
-        // A closed channel means that the listener was dropped.
+        // Ignore a send error, which only means that the listener was dropped.
         let _ = self.sender.send((stream, from)).await;
         Ok(())
     }

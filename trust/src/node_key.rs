@@ -16,17 +16,17 @@ use std::path::Path;
 use tonic::transport::Identity;
 use zeroize::Zeroizing;
 
-/// Follows the node's number in its certificate.
+/// Suffix that is appended to the node id to form a DNS name in the node's certificate.
 const NODE_CERTIFICATE_NAME_SUFFIX: &str = ".node.sched.internal";
 
-/// A node's private key. It is created with the data folder and never leaves it.
+/// A node's private key. It is created with the data folder and never leaves that folder.
 pub struct NodeKey(KeyPair);
 
 impl NodeKey {
     /// Returns a new key.
     ///
     /// # Errors
-    /// The system has no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub fn generate() -> Result<Self> {
         pkcs8::generate_private_key().map(Self)
     }
@@ -34,11 +34,11 @@ impl NodeKey {
     /// Reads the key of a node, or creates it at the first start. See [`paths::node_key_path`](crate::paths::node_key_path).
     ///
     /// # Errors
-    /// The file cannot be read or written, others can read it, or it is damaged.
+    /// Fails if the file cannot be read or written, other users can read it, or it is damaged.
     pub fn read_or_create(path: &Path) -> Result<Self> {
         if files::read_private(path)?.is_none() {
             let text = Zeroizing::new(Self::generate()?.0.serialize_pem());
-            // If another process was faster, its key counts.
+            // If another process has created the file meanwhile, that file is kept and read below.
             files::create_private_file(path, &text)?;
         }
         let text = files::read_private(path)?.ok_or_else(|| TrustError::invalid_file(path, "disappeared"))?;
@@ -51,10 +51,11 @@ impl NodeKey {
         KeyHash::from_public_key(&self.0.subject_public_key_info())
     }
 
-    /// Returns a certificate that only shows that this node has the key: for a node without the cluster key.
+    /// Returns a self-signed certificate, for a node that does not have the cluster key. It proves only that the node holds its own private
+    /// key.
     ///
     /// # Errors
-    /// The system has no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub fn self_signed_certificate(&self, node: u64) -> Result<NodeCertificate> {
         let certificate = node_certificate_params(node)?.self_signed(&self.0)?;
         Ok(NodeCertificate::new(certificate, &[], self))
@@ -71,10 +72,10 @@ impl fmt::Debug for NodeKey {
     }
 }
 
-/// A node's certificate with its key: what it shows to clients and to other nodes.
+/// The certificate that a node presents to clients and other nodes, together with its private key.
 pub struct NodeCertificate {
     certificate: CertificateDer<'static>,
-    /// Certificates of the authorities above the node: the cluster's first.
+    /// Certificates of the issuing authorities, beginning with the cluster's certificate.
     above: Vec<CertificateDer<'static>>,
     key: PrivatePkcs8KeyDer<'static>,
 }
@@ -98,7 +99,7 @@ impl NodeCertificate {
         self.key.clone_key().into()
     }
 
-    /// Returns the form that tonic expects.
+    /// Converts the certificate chain and the private key to a tonic `Identity`.
     pub(crate) fn to_tonic_identity(&self) -> Identity {
         let key = pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, self.key.secret_pkcs8_der());
         Identity::from_pem(to_pem(&self.chain()), Zeroizing::new(key).as_bytes())
@@ -125,21 +126,22 @@ pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
     Ok(params)
 }
 
-/// Sets what all certificates of servers have in common.
+/// Sets the key usages and extensions that all server certificates have in common.
 pub(crate) fn set_tls_usages(params: &mut CertificateParams) {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    // OpenSSL needs it to tell authorities with similar names apart.
+    // OpenSSL needs this extension to distinguish certificate authorities with similar names.
     params.use_authority_key_identifier_extension = true;
 }
 
-/// Makes a certificate valid whatever the clock says: clients of other languages do look at it.
+/// Sets a validity period so long that the certificate is valid at any clock time. The Rust client ignores the clock, but clients in other
+/// languages check the dates.
 pub(crate) fn set_unlimited_validity(params: &mut CertificateParams) {
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = date_time_ymd(4096, 1, 1);
 }
 
-/// Returns the node's number from the names in its certificate.
+/// Extracts the node id from the names in a node's certificate.
 pub(crate) fn parse_node_id<'a>(names: impl Iterator<Item = &'a str>) -> Option<u64> {
     names.filter_map(|name| name.strip_suffix(NODE_CERTIFICATE_NAME_SUFFIX)).find_map(|number| number.parse().ok())
 }

@@ -1,4 +1,4 @@
-//! Values that only the holder of a passphrase can read: the cluster key in a backup.
+//! Encrypts values with a passphrase. This protects the cluster key in a backup.
 //!
 //! Whoever gets a backup can guess passphrases offline, so the encryption key is derived slowly on purpose.
 
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 use zeroize::Zeroizing;
 
-/// Rounds of the derivation. They cost an attacker as much for each guess: some tenths of a second.
+/// Number of PBKDF2 iterations. Deriving a key takes a few tenths of a second, which an attacker must spend on every guess.
 const PBKDF2_ROUNDS: u32 = 600_000;
-/// Most rounds that are accepted from a file, so that a hostile one cannot keep a processor busy.
+/// Maximum number of PBKDF2 iterations that a file may specify, so that a malicious file cannot keep a processor busy.
 const PBKDF2_ROUNDS_MAX: u32 = 10_000_000;
-/// Shortest passphrase. Shorter ones can be guessed whatever the derivation costs.
+/// Minimum length of a passphrase. A shorter passphrase could be guessed, however slow the key derivation is.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 
 /// A value that is encrypted with a passphrase: AES-256-GCM, with a key derived by PBKDF2.
@@ -29,7 +29,7 @@ impl EncryptedValue {
     /// Encrypts a value.
     ///
     /// # Errors
-    /// The passphrase is too short, or the system has no random numbers.
+    /// Fails if the passphrase is too short, or the system's random number generator is unavailable.
     pub fn new(value: &[u8], passphrase: &[u8]) -> Result<Self, TrustError> {
         if passphrase.len() < PASSPHRASE_BYTES_MIN {
             let problem = format!("the passphrase has less than {PASSPHRASE_BYTES_MIN} characters");
@@ -46,7 +46,7 @@ impl EncryptedValue {
         Ok(Self { rounds: PBKDF2_ROUNDS, salt, ciphertext })
     }
 
-    /// Decrypts the value. Returns `None` if the passphrase is another one, or the value is damaged.
+    /// Decrypts the value. Returns `None` if the passphrase is wrong, or the value is damaged.
     pub fn decrypt(&self, passphrase: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let key = derive_key(self.rounds, &self.salt, passphrase)?;
         let mut value = Zeroizing::new(self.ciphertext.clone());
@@ -56,7 +56,7 @@ impl EncryptedValue {
     }
 }
 
-/// Each key encrypts one value, so they can all use the same nonce.
+/// Returns a constant nonce. This is safe, because each derived key encrypts only one value.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

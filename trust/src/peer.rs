@@ -8,17 +8,19 @@ use crate::trusted::verify_chain;
 use tokio_rustls::server::TlsStream;
 use webpki::EndEntityCert;
 
-/// The identity that a client has proved by its certificate.
+/// The identity that a client has presented in its certificate.
 ///
-/// It has the key with the hash `key`. Only the membership says whether that is the key of node `node`: compare both. A node without the
-/// cluster key, for example one that joins, certifies itself, so any program can claim any number.
+/// The handshake proves that the client holds the key whose hash is `key`. It does not prove `node`, so check both fields against the
+/// cluster's membership. Any program can claim any node id, because self-signed certificates are accepted: a node without the cluster key,
+/// such as a joining node, has only a self-signed certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// The node's number, as its certificate says.
+    /// The node id that the certificate claims.
     pub node: u64,
     /// Hash of the node's public key.
     pub key: KeyHash,
-    /// Whether the cluster key has certified number and key. Before a membership exists, this is what makes a node a member.
+    /// Whether the cluster key has certified this node id and key. Until the cluster has a membership, this decides whether a node counts
+    /// as a member.
     pub is_certified: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Private keys in PEM. All keys are P-256 keys in PKCS#8: gRPC for Python rejects Ed25519.
+//! Private keys in PEM. All keys are P-256 keys in PKCS#8. Ed25519 is not used, because gRPC for Python rejects it.
 
 use crate::error::{Result, TrustError};
 use pem::{EncodeConfig, LineEnding, Pem};
@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 pub(crate) const PRIVATE_KEY_PEM_LABEL: &str = "PRIVATE KEY";
 pub(crate) const CERTIFICATE_PEM_LABEL: &str = "CERTIFICATE";
-/// How to get a usable key.
+/// Hint for error messages that explains how to generate a usable key.
 const KEY_FORMAT_HINT: &str =
     "expected a P-256 key in PKCS#8, as from `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256`";
 
@@ -21,7 +21,7 @@ pub(crate) fn encode_pem_block(tag: &str, der: &[u8]) -> String {
     pem::encode_config(&Pem::new(tag, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
 }
 
-/// Splits a file in PEM into its blocks. Text between them is ignored.
+/// Splits a PEM file into its blocks. Text between the blocks is ignored.
 pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
     let blocks = pem::parse_many(text).map_err(|e| TrustError::Key(format!("is not a file in PEM format: {e}")))?;
     if blocks.is_empty() {
@@ -53,9 +53,10 @@ pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
         .map_err(|_| TrustError::Key(format!("the private key cannot be used; {KEY_FORMAT_HINT}")))
 }
 
-/// Returns the number that is the private key. Unlike the file, it is the same in every encoding of the key.
+/// Returns the private key's raw scalar. Unlike the bytes of the key file, it does not depend on how the key is encoded.
 pub(crate) fn private_scalar(key: &KeyPair) -> Result<Zeroizing<[u8; 32]>> {
-    /// Beginning of `ECPrivateKey` (RFC 5915): version 1, then an octet string of 32 bytes. Nothing before it has these bytes.
+    /// Beginning of `ECPrivateKey` (RFC 5915): version 1, then an octet string of 32 bytes. This byte sequence does not occur earlier in
+    /// the encoded key, so the first match is the right one.
     const SCALAR_PREFIX: [u8; 5] = [2, 1, 1, 4, 32];
     let der = key.serialized_der();
     let at = der.windows(SCALAR_PREFIX.len()).position(|bytes| bytes == SCALAR_PREFIX);

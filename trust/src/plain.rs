@@ -1,6 +1,7 @@
-//! Answers to clients that do not use TLS: health checks, the cluster's certificate, and for all others what to do.
+//! Serves health checks and the cluster's certificate to clients that do not use TLS. Any other request gets an error that says to use TLS.
 //!
-//! Probes often cannot verify a certificate, and a new client does not have it yet. Nothing that needs authentication is served here.
+//! Probes often cannot verify a certificate, and a new client does not have the cluster's certificate yet. Nothing that needs
+//! authentication is served here.
 
 use crate::ClusterKey;
 use arc_swap::ArcSwap;
@@ -15,7 +16,7 @@ use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::body::Body;
 
-/// Answer to everything but the three paths.
+/// Response to every plaintext request other than `/livez`, `/readyz` and `/trust`.
 const TLS_REQUIRED_MESSAGE: &str =
     "this port requires TLS: use schedcli, an SDK or https://; GET /trust returns the certificate";
 /// Maximum size of a request's headers.
@@ -39,17 +40,18 @@ pub struct PlaintextHandler {
 }
 
 impl PlaintextHandler {
-    /// Returns the responses for a cluster. `ready` gives the text of `/readyz`, as an error while the node is not ready.
+    /// Creates the handler for a cluster. `ready` returns the response body for `/readyz`: in `Ok` if the node is ready, and in `Err`
+    /// otherwise.
     pub fn new(cluster: &ClusterKey, ready: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
         Self { certificates: Arc::new(ArcSwap::from_pointee(cluster.certificates())), ready: Arc::new(ready) }
     }
 
-    /// Returns another certificate from now on, after the cluster has got a new key.
+    /// Replaces the certificate that `/trust` serves. Call this after the cluster key has changed.
     pub fn replace_certificate(&self, cluster: &ClusterKey) {
         self.certificates.store(Arc::new(cluster.certificates()));
     }
 
-    /// Serves a connection until the client closes it. The caller limits the time.
+    /// Serves a connection until the client closes it. The caller must apply a timeout.
     pub(crate) async fn serve(&self, stream: TcpStream) -> Result<(), Box<dyn Error + Send + Sync>> {
         let service = service_fn(|request| {
             let response = self.respond(&request);
@@ -81,7 +83,8 @@ impl PlaintextHandler {
     }
 }
 
-/// Whether a gRPC client sent the request. It would report any other response as a broken connection.
+/// Whether a gRPC client sent the request. Such a client needs a gRPC status, because it would report a plain HTTP response as a broken
+/// connection.
 fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))

@@ -1,7 +1,7 @@
-//! The server side of TLS, for both ports.
+//! The server side of TLS, for the client port and the peer port.
 //!
-//! The name that a client asks for selects the certificate: the node's for the cluster's name, and otherwise the web certificate, if the
-//! port has one. Both can be replaced while the port is open.
+//! The server name that a client asks for (SNI) selects the certificate. The cluster's internal name selects the node certificate. Any
+//! other name selects the web certificate, if the port has one. Both certificates can be replaced while the port is open.
 
 use crate::error::Result;
 use crate::node_key::NodeCertificate;
@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// The certificates of a port. Clones share them.
+/// The TLS certificates that a port presents. All clones of this value share the same certificates.
 #[derive(Clone, Debug)]
 pub struct ServerTls {
     node: Arc<ArcSwap<ServerConfig>>,
@@ -28,35 +28,37 @@ pub struct ServerTls {
 }
 
 impl ServerTls {
-    /// Returns a port where every client gets the node's certificate. Other nodes can show theirs: see [`Peer`](crate::Peer).
+    /// Creates TLS settings that present the node's certificate to every client. Other nodes can present a client certificate: see
+    /// [`Peer`](crate::Peer).
     ///
     /// # Errors
-    /// The certificate cannot be used.
+    /// Fails if the certificate cannot be used.
     pub fn new(certificate: &NodeCertificate) -> Result<Self> {
         let node = Arc::new(ArcSwap::new(node_config(certificate)?));
         Ok(Self { node, web: None })
     }
 
-    /// Shows another certificate to new connections, after the cluster has got a new key.
+    /// Replaces the certificate that new connections get. Call this after the cluster key has changed.
     ///
     /// # Errors
-    /// The certificate cannot be used. Then the old one stays.
+    /// Fails if the certificate cannot be used. The old certificate then stays in use.
     pub fn replace_certificate(&self, certificate: &NodeCertificate) -> Result<()> {
         self.node.store(node_config(certificate)?);
         Ok(())
     }
 
-    /// Gives clients that do not ask for the cluster's name another certificate: browsers, monitoring, load balancers.
+    /// Adds a certificate for clients such as browsers, monitoring systems and load balancers, which do not ask for the cluster's internal
+    /// server name.
     #[must_use]
     pub fn with_web_certificate(self, web: Arc<WebCertificate>) -> Self {
         let web = Some(web);
         Self { web, ..self }
     }
 
-    /// Does the handshake with a client. The caller limits the time.
+    /// Does the handshake with a client. The caller must apply a timeout.
     ///
     /// # Errors
-    /// The client is not compatible, does not trust this server, or has closed the connection.
+    /// Fails if the client is not compatible, does not trust this server, or has closed the connection.
     pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(&self, io: IO) -> io::Result<TlsStream<IO>> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
         let config = match &self.web {
@@ -76,8 +78,8 @@ fn is_cluster_name(name: Option<&str>) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-/// Accepts clients with any certificate or none. rustls makes each prove that it has the key; [`Peer`](crate::Peer) determines its
-/// identity.
+/// Accepts any client certificate, and also clients without a certificate. rustls still verifies that a client holds its certificate's
+/// private key. [`Peer`](crate::Peer) then determines the client's identity.
 #[derive(Debug)]
 struct AnyClientVerifier;
 

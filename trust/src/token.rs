@@ -13,17 +13,17 @@ use subtle::ConstantTimeEq;
 use tonic::metadata::{Ascii, MetadataValue};
 use zeroize::Zeroizing;
 
-/// Start of every token, so that people and secret scanners recognize one.
+/// Prefix of every token, so that people and secret scanners can recognize tokens.
 const PREFIX: &str = "sched_";
 /// Number of characters of a secret.
 const SECRET_CHARACTERS: usize = 52;
-/// Id of the admin token, which is derived from the cluster key. Records of tokens have ids from 1.
+/// Id of the admin token, which is derived from the cluster key. Ids of stored tokens start at 1.
 pub(crate) const ADMIN_TOKEN_ID: u64 = 0;
 
 /// The secret part of a token: 256 random bits.
 ///
-/// The creator of a token also creates its secret, and sends only the hash to the cluster. So a call can be repeated, and no other program
-/// ever sees the secret.
+/// The creator of a token also creates its secret, and sends only the hash to the cluster. So the call that creates the token reveals the
+/// secret to no other program. That call can also be retried safely, because a lost reply does not lose the secret.
 #[derive(Clone)]
 pub struct Secret(Zeroizing<[u8; 32]>);
 
@@ -31,7 +31,7 @@ impl Secret {
     /// Returns a new secret.
     ///
     /// # Errors
-    /// The system has no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub fn generate() -> Result<Self, TrustError> {
         let mut bytes = Zeroizing::new([0; 32]);
         let filled = SystemRandom::new().fill(bytes.as_mut());
@@ -55,12 +55,12 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The SHA-256 of a token's secret. It is compared in constant time only, so it has no `==`.
+/// The SHA-256 of a token's secret. The type does not implement `==`, because it must only be compared in constant time.
 #[derive(Clone, Copy, Debug)]
 pub struct SecretHash(pub [u8; 32]);
 
 impl SecretHash {
-    /// Whether this is the hash of a token's secret.
+    /// Whether this hash equals the hash of the secret in `token`.
     pub fn matches(&self, token: &Token) -> bool {
         self.0.ct_eq(&token.secret.hash().0).into()
     }
@@ -78,7 +78,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// Returns the token with this content.
+    /// Builds a token from a cluster fingerprint, an id and a secret.
     pub fn new(cluster: Fingerprint, id: u64, secret: Secret) -> Self {
         Self { cluster, id, secret }
     }
@@ -94,7 +94,7 @@ impl Token {
         Zeroizing::new(format!("{PREFIX}{}_{}_{}", self.cluster, self.id, *secret))
     }
 
-    /// Returns the value of the metadata `authorization`.
+    /// Returns the token as a value for the `authorization` header in gRPC metadata.
     #[allow(clippy::expect_used, reason = "a token consists of letters, digits and underscores")]
     pub fn to_authorization(&self) -> MetadataValue<Ascii> {
         let text = Zeroizing::new(format!("Bearer {}", *self.to_text()));
@@ -103,10 +103,10 @@ impl Token {
         value
     }
 
-    /// Reads the value of the metadata `authorization`.
+    /// Parses a token from the value of an `authorization` header.
     ///
     /// # Errors
-    /// It is not `Bearer` and a token.
+    /// Fails if the value is not `Bearer` followed by a token.
     pub fn from_authorization(value: &str) -> Result<Self, TokenError> {
         match value.trim().split_once(' ') {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.parse(),
@@ -135,16 +135,16 @@ impl TryFrom<String> for Token {
     }
 }
 
-/// Why a text is not a token. The messages never contain the secret.
+/// Why a string is not a token. The messages never contain the secret.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TokenError {
-    /// There is no text.
+    /// The string is empty.
     #[error("the token is empty")]
     Empty,
-    /// Something else was given.
+    /// The string does not begin with the token prefix.
     #[error("this is not a token; a token begins with `{PREFIX}`")]
     NoPrefix,
-    /// The authorization does not have the expected scheme.
+    /// The `authorization` header does not use the `Bearer` scheme.
     #[error("the authorization is not a token; expected `Bearer {PREFIX}…`")]
     NoBearer,
     /// The prefix is not followed by three parts.
@@ -156,7 +156,7 @@ pub enum TokenError {
     /// The id is not a number.
     #[error("the token's second part is not a number; copy the token again")]
     Id,
-    /// The secret has another length.
+    /// The secret has the wrong length.
     #[error("the token's secret has {0} characters, expected {SECRET_CHARACTERS}; was it copied completely?")]
     Length(usize),
     /// The secret has invalid characters.
@@ -179,7 +179,7 @@ impl FromStr for Token {
             return Err(TokenError::Parts(rest.split('_').filter(|part| !part.is_empty()).count()));
         };
         let cluster = decode_base32(cluster).map(Fingerprint).ok_or(TokenError::Fingerprint)?;
-        // A number has one form: `parse` alone would take `+7` and `007`.
+        // Accept only the canonical form of the number. `parse` alone would also accept `+7` and `007`.
         let number = id.parse().ok().filter(|number: &u64| number.to_string() == id);
         let id = number.ok_or(TokenError::Id)?;
         if secret.chars().count() != SECRET_CHARACTERS {

@@ -1,4 +1,4 @@
-//! How a client recognizes a server. The certificates' dates and the dialled address play no role.
+//! Decides whether a client trusts a server. The decision does not depend on the current date or on the address that the client dialled.
 
 use crate::fingerprint::{Fingerprint, KeyHash};
 use crate::{CLUSTER_TLS_SERVER_NAME, tls};
@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time at which certificates are checked: 1 January 2000. All of a cluster's certificates are valid then.
+/// Certificates are always verified as if the date were 1 January 2000. All of a cluster's certificates are valid on that date.
 const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(946_684_800));
 
 /// The servers that a client trusts.
@@ -21,17 +21,17 @@ const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_se
 /// rustls also makes the server prove that it has the key of its certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrustAnchor {
-    /// All nodes of a cluster. The server must send the certificate with this fingerprint, and a certificate of its own that the
-    /// former certifies for [`CLUSTER_TLS_SERVER_NAME`].
+    /// Trusts every node of a cluster. The server's chain must include the cluster certificate with this fingerprint. The server's own
+    /// certificate must chain to it, and be valid for [`CLUSTER_TLS_SERVER_NAME`].
     Cluster(Fingerprint),
-    /// One node, by its key. For members, which know each other's keys.
+    /// Trusts only the node with this key. Cluster members use this, because they know each other's keys.
     Node(KeyHash),
 }
 
 /// Why a client does not trust a server.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum UntrustedServerError {
-    /// The server's certificate does not have the name of nodes.
+    /// The server's certificate lacks the server name that all node certificates contain.
     #[error(
         "the server is not a node: its certificate is not for {CLUSTER_TLS_SERVER_NAME}; check the address, or make the proxy pass TCP through \
          instead of ending TLS"
@@ -48,7 +48,7 @@ pub enum UntrustedServerError {
         /// The fingerprint of the last certificate that the server sent.
         found: Fingerprint,
     },
-    /// The server has another key than the expected node.
+    /// The server's key differs from the expected node's key.
     #[error(
         "another node answers at this address: its key is {found}, expected {expected}; if one of the two has the folder of another \
          cluster, start it with its own folder, or with an empty one and --join"
@@ -65,11 +65,12 @@ pub enum UntrustedServerError {
 }
 
 impl UntrustedServerError {
-    /// Finds the reason in a failed connection's error, which rustls and tonic wrap several times.
+    /// Searches a connection error and its sources for an error of this type. The search is needed because rustls and tonic wrap the error
+    /// several times.
     pub fn find_in_error_chain<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut next = Some(error);
         while let Some(error) = next {
-            // An I/O error does not count its content as its source.
+            // Unwrap I/O errors explicitly, because `io::Error::source` skips the wrapped error.
             let content = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
             let tls = match content {
                 Some(content) => content.downcast_ref::<rustls::Error>(),
@@ -107,7 +108,7 @@ impl TrustAnchor {
     }
 }
 
-/// Checks that the certificate with this fingerprint is among those above the node's, and that the node's chains to it.
+/// Checks that `above` contains the certificate with the fingerprint `cluster`, and that the node's certificate chains to that certificate.
 pub(crate) fn verify_chain(
     node: &CertificateDer<'_>,
     above: &[CertificateDer<'_>],

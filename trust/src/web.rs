@@ -1,4 +1,4 @@
-//! The certificate for browsers, monitoring and load balancers. Nothing in the cluster depends on it.
+//! The certificate that a node presents to browsers, monitoring and load balancers. Nothing in the cluster depends on it.
 //!
 //! These clients are not asked for a certificate of their own, because a browser would ask its user to choose one.
 
@@ -20,27 +20,30 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 const DAY_S: u64 = 24 * 60 * 60;
-/// Lifetime of a generated certificate. Browsers refuse long ones.
+/// Lifetime of a generated certificate. It is short, because browsers reject long-lived certificates.
 const GENERATED_LIFETIME_S: u64 = 30 * DAY_S;
-/// Age at which a generated certificate is replaced, so that it is always valid for weeks.
+/// Age at which a generated certificate is replaced, so that the served certificate always has weeks of validity left.
 const RENEWAL_AGE_S: u64 = 10 * DAY_S;
-/// A client whose clock is behind still accepts a new certificate.
+/// Time by which a new certificate is backdated, so that a client whose clock is behind still accepts it.
 const CLOCK_SKEW_MARGIN_S: u64 = DAY_S;
-/// End of the time for which certificates can be generated, far before the last year that their format can express.
+/// Upper limit for the issue time of a generated certificate. It keeps all dates well within the years that the certificate format can
+/// express.
 const CERTIFICATE_UNIX_TIME_S_MAX: u64 = 2000 * 365 * DAY_S;
 
 /// The operator's own certificate: two files in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WebCertificateFiles {
-    /// The certificate, then those of the authorities between it and a root.
+    /// File with the server's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// File with the certificate's private key.
     pub key: PathBuf,
 }
 
-/// The certificate for clients that do not ask for the cluster's name: the operator's own, or a generated one that the cluster key signs.
+/// The certificate for clients, such as browsers, that do not ask for the cluster's internal server name. Either the operator supplies it
+/// in files, or the node generates it and signs it with the cluster key.
 ///
-/// With own files the generated certificate is served until they are usable, so that a mistake in them never stops a node.
+/// If the operator has configured files, the generated certificate is served until the files are usable. So a mistake in the files never
+/// stops a node.
 pub struct WebCertificate {
     cluster: Arc<ClusterKey>,
     names: Vec<String>,
@@ -57,10 +60,11 @@ enum ActiveCertificate {
 }
 
 impl WebCertificate {
-    /// Returns a generated certificate with these names and IP addresses. [`refresh`](Self::refresh) loads the files.
+    /// Generates a certificate for the host names and IP addresses in `names`. The operator's `files` are not loaded until
+    /// [`refresh`](Self::refresh) is called.
     ///
     /// # Errors
-    /// A name is not valid in a certificate.
+    /// Fails if a name is not valid in a certificate.
     pub fn new(
         cluster: Arc<ClusterKey>,
         names: Vec<String>,
@@ -77,18 +81,19 @@ impl WebCertificate {
         })
     }
 
-    /// Loads the files if they have changed, or renews the generated certificate. Reads files: call it every 10 s from a thread that may
-    /// block.
+    /// Loads the operator's certificate files if they have changed, or renews the generated certificate. Call this every 10 s. It reads
+    /// files, so call it from a thread that may block.
     ///
     /// # Errors
-    /// The files are unusable or do not match, and the certificate from before is still served; or it has expired.
+    /// Fails if the files are unusable or the key does not match the certificate. The previous certificate then stays in use. Also fails if
+    /// the operator's certificate has expired.
     pub fn refresh(&self, now_unix_s: u64) -> Result<()> {
         let mut served = self.served.lock();
         let loaded = match &self.files {
             Some(files) => self.load(files, &mut served, now_unix_s),
             None => Ok(()),
         };
-        // A clock that was set back also gets a new one.
+        // Renew the generated certificate if it is old, or if the clock was set back to before its issue time.
         if let ActiveCertificate::Generated { at } = *served
             && !(at..at.saturating_add(RENEWAL_AGE_S)).contains(&now_unix_s)
         {
@@ -129,7 +134,7 @@ impl fmt::Debug for WebCertificate {
 }
 
 impl WebCertificateFiles {
-    /// Returns the configuration and the end of the certificate's validity.
+    /// Returns the TLS server configuration, and the time at which the certificate expires.
     fn parse(&self, certificate: &str, key: &str) -> Result<(Arc<ServerConfig>, i64)> {
         let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.ok().filter(|chain| !chain.is_empty());
@@ -163,7 +168,7 @@ fn read_required_file(path: &Path) -> Result<Zeroizing<String>> {
 
 fn hash_certificate_and_key(certificate: &str, key: &str) -> [u8; 32] {
     let mut context = Context::new(&SHA256);
-    // The length separates the two.
+    // Hash the length first, so that the boundary between certificate and key is unambiguous.
     context.update(&(certificate.len() as u64).to_be_bytes());
     context.update(certificate.as_bytes());
     context.update(key.as_bytes());

@@ -28,14 +28,15 @@ use tower::Service;
 /// Maximum memory for one request body and the values parsed from it.
 pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The node that serves HTTP. Its state is reached only by gRPC calls, so their authentication, limits and leader forwarding apply.
+/// The node that serves HTTP. This crate accesses the node's state only through gRPC calls, so HTTP requests get the same authentication,
+/// limits and leader forwarding as gRPC clients.
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
     /// Serves a gRPC call as if it had arrived on the client port.
     async fn call(&self, request: Request<Body>) -> Response<Body>;
 
-    /// Authenticates the caller of a request before its body is read. A request for a change needs the right to all of `calls`, and counts
-    /// against the token's rate.
+    /// Authenticates the caller of a request before its body is read. If the request changes state, the caller needs permission for all
+    /// `calls`, and the request counts against the token's rate limit.
     async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status>;
 
     /// Waits until a caller's token has expired or was revoked.
@@ -44,16 +45,16 @@ pub trait Backend: Send + Sync {
     /// Waits until the node begins to stop.
     async fn wait_for_shutdown(&self);
 
-    /// Brings the node's tables up to date. Returns whether a quorum has confirmed them.
+    /// Brings the node's tables up to date. Returns whether a quorum has confirmed that they are current.
     async fn sync_with_quorum(&self) -> bool;
 
-    /// Returns an item for each change of the state or of the leader.
+    /// Returns a stream that yields an item whenever the cluster's state or its leader changes.
     fn subscribe_to_changes(&self) -> BoxStream<'static, ()>;
 
     /// Runs blocking work on another thread, with fair queuing among callers. Fails if the work panics.
     async fn run_blocking(&self, caller: Principal, work: Box<dyn FnOnce() + Send>) -> Result<(), Status>;
 
-    /// Reserves memory until the permit is dropped. Fails if other requests have left too little.
+    /// Reserves memory until the permit is dropped. Fails if other requests have already reserved too much memory.
     fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status>;
 
     /// Returns the leader's client address, if the node knows it.
@@ -75,12 +76,12 @@ pub trait Backend: Send + Sync {
     fn sign_on(&self) -> &dyn SignOn;
 }
 
-/// What a person signs on for.
+/// The purpose for which a person signs on with an identity provider.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SignOnGoal {
-    /// A session, which begins with this page.
+    /// The person wants a dashboard session, and is sent to this page after signing on.
     Page(String),
-    /// A one-time token for `schedcli login`.
+    /// The person wants a one-time token for `schedcli login`.
     CommandLine,
 }
 
@@ -99,7 +100,8 @@ pub trait SignOn: Send + Sync {
         goal: SignOnGoal,
     ) -> Result<(String, String), Status>;
 
-    /// Exchanges the ticket for a token. `answer` holds the `state` that the provider sent back, and either its `code` or its error.
+    /// Completes a sign-on by exchanging the ticket from `begin` for an access token. `answer` holds what the identity provider sent back:
+    /// the `state` parameter, and either a `code` or an error.
     async fn finish(
         &self,
         request: &Parts,

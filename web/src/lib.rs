@@ -1,8 +1,8 @@
 //! The web side of a node: the HTTP API under `/v1`, and the dashboard under `/ui`.
 //!
 //! Both read input, make calls, and show the replies. They have no rules of their own and no access to the tables: they see the node only
-//! through the trait [`Backend`]. That keeps their behaviour equal to that of the command line. Listening, TLS and the checking of tokens
-//! are left to the node.
+//! through the trait [`Backend`]. So they behave the same as the command line. Listening, TLS and the checking of tokens are left to the
+//! node.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]

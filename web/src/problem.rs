@@ -15,10 +15,10 @@ use tonic::{Code, Status};
 
 /// Content type of problem documents.
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
-/// `Retry-After` in seconds when a failure names no time.
+/// Default `Retry-After` value in seconds, used if a failure does not say how long to wait.
 const RETRY_AFTER_S: u64 = 1;
 
-/// Why a request failed. The status is 500 for faults of the node, and otherwise says what the caller can do.
+/// The error of a failed request. The HTTP status is 500 if the node is at fault. Any other status tells the caller how to react.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     pub(crate) status: StatusCode,
@@ -31,30 +31,30 @@ pub(crate) struct Problem {
 pub(crate) struct ProblemDocument<'a> {
     /// The status of the response.
     status: u16,
-    /// The status in words.
+    /// The HTTP status in words.
     title: &'static str,
-    /// For programs, for example `not_found`, `invalid`, `overloaded` or `outcome_unknown`.
+    /// Machine-readable error code, for example `not_found`, `invalid`, `overloaded` or `outcome_unknown`.
     code: String,
     /// What was wrong, and what would be accepted.
     detail: &'a str,
     /// The part of the request that is wrong, named as in a task document.
     #[serde(skip_serializing_if = "str::is_empty")]
     field: &'a str,
-    /// When to try again.
+    /// Milliseconds to wait before trying again.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
-    /// The task that has the name.
+    /// Id of the task that already uses the requested name.
     #[serde(skip_serializing_if = "Option::is_none")]
     existing_task: Option<u64>,
 }
 
 impl Problem {
-    /// Returns a problem with the usual status of its kind.
+    /// Creates a problem with the default HTTP status for `kind`.
     pub(crate) fn new(kind: FailureKind, detail: impl Into<String>) -> Self {
         convert::failure(kind, detail).into()
     }
 
-    /// Returns the problem of a request that cannot be read: its status is 400, not 422.
+    /// Creates the error for a request that cannot be parsed. Its HTTP status is 400, whereas other invalid requests get 422.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
         let failure = Failure { field: field.to_owned(), ..convert::failure(FailureKind::Invalid, detail) };
         Self { status: StatusCode::BAD_REQUEST, failure }

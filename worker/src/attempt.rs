@@ -1,7 +1,7 @@
-//! Runs one attempt: the executor under its time limit, and the result.
+//! Runs one attempt: calls the executor under the time limit, and builds the result.
 //!
-//! The steps that all kinds of actions share are here: the check of the rules, the masking of secrets, the time limit and the trace. So an
-//! executor only has to run its action. The journal and the report to the leader are left to the engine.
+//! This module does the steps that all kinds of actions share: it checks that the action is allowed, masks secrets, enforces the time limit
+//! and records the trace. So an executor only has to run its action. The journal and the report to the leader are left to the engine.
 
 use super::WorkerClock;
 use super::config::OwnerRules;
@@ -21,30 +21,30 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What all attempts of a worker share.
+/// Runs attempts, and holds the resources that all attempts on a worker share.
 pub(crate) struct AttemptRunner {
     pub(crate) executors: Executors,
     pub(crate) output: Arc<OutputStore>,
     pub(crate) clock: WorkerClock,
     /// Time between asking an attempt to end and killing it.
     pub(crate) grace: Duration,
-    /// What the worker's owner allows.
+    /// The restrictions that the worker's owner has set for tasks.
     pub(crate) rules: OwnerRules,
-    /// Attempts that continue without this process.
+    /// Attempts that keep running even if this worker process exits.
     pub(crate) outside: Arc<DetachedAttempts>,
     pub(crate) tracer: Tracer,
 }
 
 impl AttemptRunner {
-    /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills the attempt, unless it is one of the
-    /// [`DetachedAttempts`].
+    /// Runs an attempt to its end. Returns `None` if the attempt was detached, which means that it keeps running without this process.
+    /// Dropping the future kills the attempt, unless it is one of the [`DetachedAttempts`].
     pub(crate) async fn run(&self, job: &Job, stopper: &StopRequester) -> Option<RunResult> {
         log_step(job, "run started");
         let started = StartTime::now(&self.clock);
         let Some(parent) = job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled()) else {
             return self.run_with_start_time(started, job, stopper).await;
         };
-        // The attempt gets a span of its own, which is the parent of the spans of its command.
+        // Give the attempt its own trace span. Spans that the task's command creates become children of this span.
         let context = parent.child(job.token.to_string().as_bytes());
         let job = Job { trace: Some(context), ..job.clone() };
         let result = self.run_with_start_time(started, &job, stopper).await?;
@@ -52,7 +52,8 @@ impl AttemptRunner {
         Some(result)
     }
 
-    /// Runs an attempt that may have started before the worker was restarted. Then it has no span: only its first start knew the parent.
+    /// Runs an attempt with the given start time, which may be before the worker's last restart. An attempt that is resumed after a restart
+    /// gets no trace span, because the parent span is no longer known.
     pub(crate) async fn run_with_start_time(
         &self,
         started: StartTime,
@@ -83,7 +84,7 @@ impl AttemptRunner {
             return tracing::warn!(attempt = %token, problem, "a container that has ended was not removed");
         }
         let outside = self.outside.clone();
-        // Fails only while the runtime ends.
+        // Ignore the error, because it occurs only while the tokio runtime shuts down.
         let _ = tokio::task::spawn_blocking(move || outside.delete_file(token)).await;
     }
 
@@ -94,7 +95,8 @@ impl AttemptRunner {
         if has_secrets {
             output.set_secret_mask(SecretRedactor::new(job.secrets.values()));
         }
-        // An adopted attempt was checked when it started. Newer rules do not apply to it.
+        // Skip the rule check for an attempt that was adopted after a worker restart. It was checked when it started, and newer rules do
+        // not apply to it.
         let is_adopted = self.outside.file(job.token).is_some();
         let mut outcome = match if is_adopted { Ok(()) } else { self.check_action_allowed(job) } {
             Ok(()) => self.execute_with_time_limit(job, stopper, &mut output, started).await,
@@ -107,7 +109,7 @@ impl AttemptRunner {
         if outcome.verdict == Some(Verdict::Success) {
             self.collect_result(job, &mut outcome, &mut output).await;
         }
-        // A reason can quote a server's response, which may contain a secret.
+        // Mask secrets in the reason, because it can quote a server's response that contains a secret.
         if has_secrets && let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
         {
             *reason = SecretRedactor::new(job.secrets.values()).redact_text(reason);
@@ -123,7 +125,7 @@ impl AttemptRunner {
             usage: outcome.usage,
             ..RunResult::new(verdict, started_at, outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()))
         };
-        // The reason may quote a server's response, which can have any length.
+        // Truncate the result, because the reason may quote a server's response of any length.
         Some(result.truncate_to_limits())
     }
 
@@ -144,7 +146,8 @@ impl AttemptRunner {
         }
     }
 
-    /// Checks an action again at its start, because the rules may be newer than the task.
+    /// Checks an action against the rules of the worker's owner and of the namespace. This happens at each start, because the rules may
+    /// have changed since the task was submitted.
     fn check_action_allowed(&self, job: &Job) -> Result<(), String> {
         self.rules.check(&job.action)?;
         with_action_summary(&job.action, |activity| job.rules.check(&job.namespace, activity))
@@ -160,7 +163,8 @@ impl AttemptRunner {
     ) -> Outcome {
         let mut signal = stopper.signal();
         let execution = self.executors.execute(job, &mut signal, output);
-        // Kubernetes counts from the start of the pod, which may have to wait for a node.
+        // Leave the time limit of a Kubernetes Job to its executor. That limit counts from the start of the pod, which may first have to
+        // wait for a Kubernetes node.
         let limit = job.time_limit.filter(|_| !matches!(job.action, Action::Kubernetes(_)));
         let passed = self.clock.time_since_boot().saturating_sub(started.boot);
         let limits = enforce_time_limit(stopper, limit, passed, self.grace);
@@ -173,7 +177,7 @@ impl AttemptRunner {
     }
 }
 
-/// Logs a step of an attempt. Samples are left out: they do nothing, and come by the thousand.
+/// Logs a step of an attempt. `Sample` actions are not logged, because they do no real work and run in large numbers.
 pub(crate) fn log_step(job: &Job, step: &'static str) {
     if !matches!(job.action, Action::Sample(_)) {
         let (name, kind) = (job.task_name.as_deref(), job.action.name());
@@ -181,7 +185,7 @@ pub(crate) fn log_step(job: &Job, step: &'static str) {
             Action::Command(command) => Some(command),
             _ => None,
         };
-        // Arguments can contain passwords, so only viewers of the task see them.
+        // Log the program without its arguments. Arguments can contain passwords, so only users who may view the task should see them.
         let program = command.and_then(|command| command.argv.first());
         let user = command.and_then(|command| command.user.as_deref());
         tracing::info!(run = %job.run, name, kind, user, program, attempt = %job.token, "{step}");
@@ -200,7 +204,7 @@ fn log_end(job: &Job, result: &RunResult) {
     }
 }
 
-/// Returns why an attempt has not done its work.
+/// Returns the reason why an attempt failed or was cancelled, or `None` if it succeeded or was snoozed.
 fn failure_reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
         Verdict::Success | Verdict::Snooze { .. } => None,
@@ -235,7 +239,8 @@ fn build_attempt_span(job: &Job, context: TraceContext, parent: TraceContext, re
     }
 }
 
-/// Asks the attempt to end when its time is over. Kills an attempt that was asked to end, for any reason, when the grace is over.
+/// Asks the attempt to terminate when its time limit expires. After any request to terminate, whatever the cause, waits for `grace` and
+/// then kills the attempt.
 async fn enforce_time_limit<T>(
     stopper: &StopRequester,
     limit: Option<Duration>,

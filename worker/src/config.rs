@@ -1,4 +1,4 @@
-//! The settings of the stand-alone worker, from the same sources as those of a node: a file, the environment, flags.
+//! The settings of the stand-alone worker. Like a node, it reads them from a file, the environment and flags.
 //!
 //! Each source gives a [`WorkerSettings`], in which everything is optional. The sources are merged and checked once, into a
 //! [`WorkerConfig`], so a mistake shows before anything starts. Settings are not reloaded while the worker runs.
@@ -28,10 +28,10 @@ use std::time::Duration;
 const LOG_DEFAULT: &str = "info";
 
 crate::define_settings! {
-    /// The settings of one source. A setting that the source does not have is `None`.
+    /// Worker settings as read from one source: the file, the environment or the flags. A field is `None` if that source does not set it.
     ///
-    /// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A flag
-    /// wins over the environment, the environment over the file.
+    /// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A
+    /// flag wins over the environment, the environment over the file.
     pub struct WorkerSettings {
         /// Folder for all data of this worker: its name, its journal, and files and output of runs. There is no default, so that the folder is
         /// not lost by mistake.
@@ -42,17 +42,19 @@ crate::define_settings! {
         #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
         pub join: Option<Vec<String>>,
 
-        /// Name of the worker, unique in the cluster. Default: the host name and eight characters that are generated when the folder is
-        /// created.
+        /// Name of the worker, unique in the cluster. Default: the host name and eight characters that are generated when the data folder
+        /// is created.
         #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
         pub name: Option<String>,
 
-        /// File with this worker's access token. The token also identifies the cluster that it may be sent to. Read again for each connection.
-        /// Default: the token in `SCHED_TOKEN`, or on a node's machine the cluster key. `schedcli token create NAME --role worker` creates one.
+        /// File with this worker's access token. The token also identifies the cluster that it may be sent to. Read again for each
+        /// connection. Default: the token in `SCHED_TOKEN`, or on a node's machine the cluster key.
+        /// `schedcli token create NAME --role worker` creates a token.
         #[arg(long, env = "SCHED_TOKEN_FILE", value_name = "FILE")]
         pub token_file: Option<PathBuf>,
 
-        /// File with the cluster key, for a worker beside a node. Used if there is no `token_file`, and read again for each connection.
+        /// File with the cluster key, for a worker on a node's machine. Used if there is no `token_file`, and read again for each
+        /// connection.
         #[arg(long, env = "SCHED_CLUSTER_KEY_FILE", value_name = "FILE")]
         pub cluster_key_file: Option<PathBuf>,
 
@@ -60,11 +62,11 @@ crate::define_settings! {
         #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
         pub slots: Option<u32>,
 
-        /// Labels, `key=value`, for tasks to select by.
+        /// Labels, `key=value`, by which tasks can select this worker.
         #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
         pub labels: Option<Vec<String>>,
 
-        /// Takes only runs of tasks that require at least one of its labels (`--require`).
+        /// Takes only runs of tasks that require at least one of this worker's labels (`--require`).
         #[arg(long, env = "SCHED_DEDICATED", value_name = "BOOL", num_args = 0..=1, require_equals = true,
             default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         pub dedicated: Option<bool>,
@@ -74,7 +76,7 @@ crate::define_settings! {
             default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         pub temporary: Option<bool>,
 
-        /// Settings that nodes have, too.
+        /// Settings that workers and nodes have in common.
         #[command(flatten)]
         #[serde(flatten)]
         pub common: CommonSettings,
@@ -85,7 +87,7 @@ impl WorkerSettings {
     /// Reads a file of settings.
     ///
     /// # Errors
-    /// As [`read_toml`].
+    /// Fails in the same cases as [`read_toml`].
     pub fn read_file(path: &Path) -> Result<Self, ConfigError> {
         read_toml(path)
     }
@@ -117,16 +119,16 @@ pub struct WorkerConfig {
     pub temporary: bool,
     /// See [`CommonSettings::containment`].
     pub containment: ProcessContainment,
-    /// See [`CommonSettings::allow_actions`] and what follows it.
+    /// Restrictions on tasks. See [`CommonSettings::allow_actions`] and the settings declared after it.
     #[serde(flatten)]
     pub owner: OwnerRules,
     /// See [`CommonSettings::drain_timeout`].
     #[serde(rename = "drain_timeout", serialize_with = "print::serialize_duration")]
     pub drain_ms: u64,
-    /// See [`CommonSettings::smtp_relay`] and what follows it.
+    /// Mail settings. See [`CommonSettings::smtp_relay`] and the other `smtp_*` settings.
     #[serde(flatten)]
     pub mail: MailConfig,
-    /// See [`CommonSettings::otlp_endpoint`]; empty for none.
+    /// See [`CommonSettings::otlp_endpoint`]. Empty if no traces are sent.
     pub otlp_endpoint: String,
     /// See [`CommonSettings::log`].
     pub log: String,
@@ -138,7 +140,7 @@ impl WorkerConfig {
     /// Checks settings and fills in defaults.
     ///
     /// # Errors
-    /// Names the first setting that is missing or not acceptable, and says what would be accepted.
+    /// Fails if a setting is missing or invalid. The error names the first such setting, and says what would be accepted.
     pub fn resolve(settings: WorkerSettings) -> Result<Self, ConfigError> {
         let mut common = settings.common;
         common.allow_users.get_or_insert_with(|| vec!["none".to_owned()]);
@@ -195,7 +197,7 @@ impl WorkerConfig {
         self.join.iter().all(|address| is_loopback(address))
     }
 
-    /// Returns the configuration as TOML that can be used as a file, each setting below its documentation.
+    /// Returns the configuration as a TOML config file, with a documentation comment above each setting.
     pub fn to_toml(&self) -> String {
         print::to_documented_toml(&settings_command(), self)
     }

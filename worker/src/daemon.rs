@@ -1,7 +1,8 @@
-//! What the daemons `schednode` and `schedworker` do in the same way: logs, output, the runtime, the second signal.
+//! Code that the daemons `schednode` and `schedworker` share: logging, printing, the tokio runtime, and the immediate exit on a second stop
+//! signal.
 //!
 //! Sharing this code makes both programs behave alike for operators. Nothing here panics on a closed terminal or a full disk, because a
-//! daemon must outlive both.
+//! daemon must keep running in both cases.
 
 use crate::config::LogFormat;
 use crate::signals::Signals;
@@ -35,23 +36,25 @@ pub fn print_error(program: &str, text: impl Display) {
     let _ = writeln!(io::stderr(), "{program}: {text}");
 }
 
-/// Writes requested output to stdout.
+/// Writes `text` to stdout, and flushes it.
 ///
 /// # Errors
-/// Stdout is closed or full.
+/// Fails if stdout is closed or full.
 pub fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()
 }
 
-/// Runs a daemon with this name and command line. `run` returns its exit code, or the code and the message of a failure.
+/// Runs a daemon with this name and command line. On success, `run` returns the exit code. On failure, it returns an exit code and an error
+/// message.
 pub fn main(
     program: &str,
     command: impl FnOnce() -> Command,
     run: impl FnOnce() -> Result<ExitCode, (u8, String)>,
 ) -> ExitCode {
-    // The worker starts this program again to supervise the processes of its runs.
+    // Act as a supervisor if the first argument asks for it. The worker executes its own binary this way to supervise the processes of
+    // runs.
     let first = std::env::args_os().nth(1);
     if first.is_some_and(|argument| argument == sched_supervisor::SUPERVISOR_ARG) {
         return sched_supervisor::main(std::env::args_os().skip(2));
@@ -70,8 +73,8 @@ pub fn main(
     })
 }
 
-/// Parses the command line, and ends the process if it is wrong. An empty variable counts as unset, because that is how compose files pass
-/// on a missing one.
+/// Parses the command line, and exits if it is invalid. An empty environment variable counts as unset, because Compose files pass an unset
+/// variable as an empty string.
 pub fn parse_arguments<T: Parser>() -> T {
     T::from_arg_matches(&parse_matches(T::command())).unwrap_or_else(|error| error.exit())
 }
@@ -89,13 +92,13 @@ fn without_empty_variables(command: Command) -> Command {
     })
 }
 
-/// Returns the runtime of a daemon, with a thread for every second core unless `TOKIO_WORKER_THREADS` says otherwise.
+/// Creates a daemon's tokio runtime. It has half as many threads as there are cores, unless `TOKIO_WORKER_THREADS` is set.
 ///
-/// The log, the tables and the tasks need cores too. Threads of the runtime wake each other for every message, which pays only if the other
-/// one has a free core.
+/// The other cores are left for the Raft log, the tables and the users' tasks. Runtime threads wake each other for every message, which is
+/// only worthwhile if the woken thread finds a free core.
 ///
 /// # Errors
-/// The system refuses threads or files.
+/// Fails if the operating system cannot provide threads or file descriptors.
 pub fn runtime() -> io::Result<Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
@@ -104,7 +107,7 @@ pub fn runtime() -> io::Result<Runtime> {
     builder.event_interval(EVENT_INTERVAL).enable_all().thread_name("sched").build()
 }
 
-/// Tells systemd that the daemon has started, if it is a service.
+/// If the daemon runs as a systemd service, tells systemd that it has started.
 pub fn announce_ready() {
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(error = %e, "systemd was not notified of the start");
@@ -130,7 +133,7 @@ pub fn init_logging(filter: &str, form: LogFormat) {
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer()
         .with_ansi(io::stderr().is_terminal())
-        // Reporting a failed log write would panic.
+        // Do not report failed log writes, because the report would also go to stderr and panic.
         .log_internal_errors(false)
         .with_writer(io::stderr);
     match form {

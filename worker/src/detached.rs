@@ -1,9 +1,9 @@
-//! Attempts outside of this process: commands and containers. They continue when the worker ends, and the next worker on
-//! this folder adopts them.
+//! Tracks the attempts that run outside this process: commands and containers. They keep running when the worker exits, and the next worker
+//! process that uses the same data folder adopts them.
 //!
-//! Each has an [`AttemptFile`] in the folder `outside`, from before anything is started until the cluster has recorded the end. Its record
-//! says which attempt it is, and contains no secrets. The names of the files mean nothing, so that the file of a short command can serve
-//! the next one without a change of the folder.
+//! Each such attempt has an [`AttemptFile`] in the folder `outside`. The file is created before anything starts, and is kept until the
+//! cluster has recorded the attempt's end. A record in the file identifies the attempt, and contains no secrets. File names are random, so
+//! that a short command's file can be reused for the next command without being renamed.
 
 use crate::WorkerClock;
 use crate::results::ResultFolders;
@@ -26,15 +26,15 @@ use tokio::task::spawn_blocking;
 const FOLDER: &str = "outside";
 /// File with an id that changes at each boot. A different id shows that all earlier processes are gone.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Maximum number of attempt files that are kept open for reuse. Short commands need fewer than this at a time.
+/// Maximum number of attempt files that are kept open for reuse. Short commands use fewer files than this at any one time.
 const REUSABLE_FILES_MAX: usize = 128;
 
-/// When an attempt started.
+/// The start time of an attempt, both as wall clock time and as time since boot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StartTime {
     /// Wall clock time, which is shown to users.
     pub(crate) wall: Timestamp,
-    /// Since boot, for the time limit.
+    /// Time since the machine booted. The time limit is measured on this clock.
     pub(crate) boot: Duration,
 }
 
@@ -43,22 +43,23 @@ impl StartTime {
         Self { wall: clock.wall_clock_time(), boot: clock.time_since_boot() }
     }
 
-    /// Converts a later time since the same boot to the worker's clock.
+    /// Converts `boot`, a time since the machine booted, to wall clock time. `boot` must be later than the start time in `self`, with no
+    /// reboot in between.
     pub(crate) fn to_wall_clock_time(self, boot: Duration) -> Timestamp {
         let passed = boot.saturating_sub(self.boot).as_millis();
         self.wall.plus_millis(i64::try_from(passed).unwrap_or(0))
     }
 }
 
-/// The record of an attempt.
+/// The data in an attempt file that lets a restarted worker adopt the attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct AttemptRecord {
     /// The attempt, without secrets.
     pub(crate) job: Job,
-    /// Id of its cluster. Empty for a command.
+    /// Id of the cluster that assigned the attempt. Empty if the attempt runs a command.
     pub(crate) cluster: String,
     pub(crate) started: StartTime,
-    /// Whether the machine was restarted since.
+    /// Whether the machine has rebooted since the attempt started.
     pub(crate) is_over: bool,
 }
 
@@ -67,9 +68,9 @@ pub(crate) struct AttemptRecord {
 struct Entry {
     path: PathBuf,
     file: Arc<AttemptFile>,
-    /// Absent for a command that this worker has started.
+    /// The record in the file. It is `None` for a command that the current worker process started.
     record: Option<AttemptRecord>,
-    /// Whether the file can serve another command.
+    /// Whether the file can be reused for another command.
     is_reusable: bool,
 }
 
@@ -85,15 +86,16 @@ pub(crate) struct DetachedAttempts {
     dir: PathBuf,
     boot: String,
     files: Mutex<Files>,
-    /// The folders with the results and inputs of attempts. Each is kept as long as its attempt file.
+    /// The folders with the results and inputs of attempts. An attempt's folder is kept as long as its attempt file exists.
     pub(crate) results: ResultFolders,
 }
 
 impl DetachedAttempts {
-    /// Opens the folder of a worker. Deletes files without a valid record, which ends what their supervisors still run.
+    /// Opens a worker's folder of attempt files. Deletes any file that has no valid record. If a supervisor still uses such a file, the
+    /// deletion makes it end its attempt.
     ///
     /// # Errors
-    /// It cannot be created or read.
+    /// Fails if the folder cannot be created or read.
     pub(crate) fn open(worker_dir: &Path) -> io::Result<Self> {
         let boot = fs::read_to_string(BOOT_ID).unwrap_or_default();
         Self::open_in_boot(worker_dir, boot.trim())
@@ -131,19 +133,19 @@ impl DetachedAttempts {
         Some(self.files.lock().used.get(&token)?.file.clone())
     }
 
-    /// Returns the record of an attempt that was [noted](Self::write_record), or started by an earlier worker.
+    /// Returns an attempt's record, if this process has [written](Self::write_record) it or an earlier worker process started the attempt.
     pub(crate) fn record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         self.files.lock().used.get(&token)?.record.clone()
     }
 
-    /// Returns the record of an attempt that can be adopted. After a restart of the machine, only the file of a command can still have a
-    /// result.
+    /// Returns an attempt's record if the attempt can be adopted. After a reboot, only commands can be adopted, because only their attempt
+    /// files can still hold a result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         let is_live = |record: &AttemptRecord| !record.is_over || matches!(record.job.action, Action::Command(_));
         self.record(token).filter(is_live)
     }
 
-    /// Returns the record of an attempt as it is written.
+    /// Encodes an attempt's record for its attempt file.
     pub(crate) fn encode(&self, job: &Job, cluster: &str, started: StartTime) -> Vec<u8> {
         let run = pb::Run {
             secrets: Default::default(),
@@ -180,7 +182,8 @@ impl DetachedAttempts {
         }
     }
 
-    /// Returns a locked file for a command. Its supervisor writes the record, so that this process does not wait for the disk.
+    /// Reserves a locked attempt file for a command. The command's supervisor writes the attempt's record into the file, so that the worker
+    /// does not have to wait for the disk.
     pub(crate) async fn reserve_command_file(&self, token: AttemptToken) -> io::Result<Arc<AttemptFile>> {
         let spare = self.files.lock().spare.pop();
         let entry = match spare {
@@ -197,15 +200,16 @@ impl DetachedAttempts {
         Ok(file)
     }
 
-    /// Marks the attempt file of a command for reuse once its end is recorded. The supervisor must have finished with the file, and the
-    /// file must contain no output.
+    /// Allows a command's attempt file to be reused after the cluster has recorded the attempt's end. The supervisor must have finished
+    /// with the file, and the file must contain no output.
     pub(crate) fn allow_reuse(&self, token: AttemptToken) {
         if let Some(entry) = self.files.lock().used.get_mut(&token) {
             entry.is_reusable = true;
         }
     }
 
-    /// Keeps the file of a recorded attempt for reuse, if possible. Returns `false` if the caller still has to delete the file.
+    /// Tries to keep an attempt's file for reuse, after the cluster has recorded the attempt's end. Returns `false` if the caller still has
+    /// to delete the file.
     pub(crate) fn try_recycle(&self, token: AttemptToken) -> bool {
         let files = &mut *self.files.lock();
         let Some(entry) = files.used.get_mut(&token) else {

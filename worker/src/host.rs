@@ -1,7 +1,8 @@
-//! The host of a machine's worker: the journal on disk, and attempts that executors run.
+//! The host, which connects the worker's protocol engine to this machine: it writes the journal to disk, and runs attempts through the
+//! executors.
 //!
-//! The engine makes all decisions of the protocol, but does no I/O. The host carries out its commands, and reports the results as events.
-//! The connection to the leader is left to the driver in `sched-client`.
+//! The engine makes all decisions of the protocol, but does no I/O. The host carries out the engine's commands, and reports the results as
+//! events. The connection to the leader is left to the driver in `sched-client`.
 
 use crate::WorkerStatus;
 use crate::attempt::{AttemptRunner, log_step};
@@ -26,8 +27,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-/// How long the result of a command may wait for other results while the machine is busy starting commands. They then share a sync, a
-/// report and a log entry. The attempt file keeps the result if the worker dies meanwhile.
+/// Maximum time that a command's result is held back for batching while the machine is busy starting commands. Batched results share one
+/// disk sync, one report to the leader and one log entry. If the worker dies meanwhile, the result is still in the attempt file.
 const RESULT_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Carries out the engine's commands on this machine.
@@ -37,7 +38,7 @@ pub(crate) struct LocalAttemptHost {
     supervision: Option<SupervisorManager>,
     /// Returns the id of the worker's cluster, or an empty string while it is unknown.
     cluster: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Tells executors the id of the cluster, as its leader has said it.
+    /// Passes the cluster's id to the executors, once the leader has sent it.
     known_cluster: watch::Sender<String>,
     nodes: watch::Receiver<Vec<String>>,
     leave: mpsc::Receiver<Duration>,
@@ -80,7 +81,8 @@ impl LocalAttemptHost {
         }
     }
 
-    /// Runs an attempt. One that this version does not understand fails, visibly, instead of going from worker to worker.
+    /// Starts an attempt. If this worker's version cannot decode the run, the attempt fails with an explanation, so that the run is not
+    /// passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         self.started += 1;
         let (runner, stopper) = (self.runner.clone(), StopRequester::new());
@@ -108,7 +110,7 @@ impl LocalAttemptHost {
         }
     }
 
-    /// Removes the files and the container of an attempt whose end is recorded.
+    /// Removes an attempt's files and container, after the cluster has recorded the attempt's end.
     pub(crate) fn clean_up_attempt(&self, token: AttemptToken) {
         self.runner.outside.results.delete(token);
         if !self.runner.outside.try_recycle(token) {
@@ -117,7 +119,7 @@ impl LocalAttemptHost {
         }
     }
 
-    /// Ends everything that is left, and releases the folder.
+    /// Aborts the tokio tasks of all remaining attempts, closes the journal, and releases the lock on the worker's folder.
     pub(crate) async fn shut_down(mut self) {
         self.runs.shutdown().await;
         self.journal.close();
@@ -125,7 +127,7 @@ impl LocalAttemptHost {
 }
 
 impl Drop for LocalAttemptHost {
-    /// Publishes the worker's end. This also runs if the worker is aborted, so that no caller waits for ever.
+    /// Marks the worker as gone in its published status. This also runs if the worker is aborted, so that no caller waits for ever.
     fn drop(&mut self) {
         self.status.send_modify(|status| {
             status.gone = true;
@@ -167,7 +169,7 @@ impl WorkerHost for LocalAttemptHost {
     async fn next_event(&mut self) -> Event {
         tokio::select! {
             event = self.journal.next_event() => event,
-            // An attempt is aborted only when the worker itself ends.
+            // Join errors are ignored, because an attempt's tokio task is aborted only when the worker itself ends.
             Some(Ok((token, result))) = self.runs.join_next() => {
                 self.stoppers.remove(&token);
                 match result {
@@ -182,7 +184,7 @@ impl WorkerHost for LocalAttemptHost {
             }
             timeout = self.leave.recv() => match timeout {
                 Some(timeout) => Event::Leave(timeout),
-                // The handle is gone, and the worker is being aborted.
+                // The worker's handle was dropped, so just wait for the worker to be aborted.
                 None => pending().await,
             },
         }
@@ -209,7 +211,8 @@ impl WorkerHost for LocalAttemptHost {
         (self.cluster)()
     }
 
-    /// Extends the lease of the supervisors, which act on their own when nothing newer arrives, and publishes the status.
+    /// Passes the current lease to the supervisors, and publishes the worker's status. If the lease is not renewed in time, the supervisors
+    /// enforce it on their own.
     fn observe_engine(&mut self, engine: &Engine) {
         if let Some(supervision) = &self.supervision {
             if let Some((since, length)) = engine.lease() {

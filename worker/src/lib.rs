@@ -7,11 +7,12 @@
 //!                             ->  attempts (one task each)  ->  executors  ->  supervisors  ->  processes
 //! ```
 //!
-//! [`Worker`] runs inside a node, or alone: `schedworker` is [`standalone`] with its [`config`].
+//! [`Worker`] runs inside a node, or in the program `schedworker`, which is built from [`standalone`] and [`config`].
 //!
-//! Linux only: processes are watched through pidfds, and groups are signalled while their number cannot belong to another process.
+//! Linux only: processes are watched through pidfds. This allows a process group to be signalled before the system can reuse its id.
 #![forbid(unsafe_code)]
-// These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
+// Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep running when its terminal is closed or the
+// disk is full.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that fails should say where"))]
 
@@ -78,47 +79,49 @@ pub const GRACE_DEFAULT: Duration = Duration::from_secs(5);
 pub struct WorkerOptions {
     /// Name, unique in the cluster.
     pub name: String,
-    /// Attempts that it runs at once, 1 to [`WORKER_SLOTS_MAX`].
+    /// Maximum number of concurrent attempts, from 1 to [`WORKER_SLOTS_MAX`].
     pub slots: u32,
-    /// Labels for tasks to select by.
+    /// Labels by which tasks can select this worker.
     pub labels: BTreeMap<String, String>,
     /// See [`config::WorkerSettings::dedicated`].
     pub dedicated: bool,
     /// See [`config::WorkerSettings::temporary`].
     pub temporary: bool,
-    /// The node that it is part of.
+    /// The node inside which this worker runs. It is `None` for a stand-alone worker.
     pub node: Option<NodeId>,
-    /// Its folder, for the journal, the files of runs (`work`) and their output (`output`).
+    /// The worker's folder. It holds the journal, the working files of runs (`work`) and their output (`output`).
     pub dir: PathBuf,
-    /// Client addresses (`host:port`): the leader's, if it is known, or those of nodes that may know it.
+    /// Client addresses (`host:port`) to connect to. This is the leader's address if the leader is known. Otherwise it lists nodes that may
+    /// know the leader.
     pub nodes: watch::Receiver<Vec<String>>,
-    /// Clocks.
+    /// Source of the wall clock time and the time since boot.
     pub clock: WorkerClock,
     /// Amount of output to keep.
     pub output: OutputLimits,
     /// Time between asking an attempt to end and killing it.
     pub grace: Duration,
-    /// The supervisor program: see [`supervisor_client::supervisor_program_path`]. Without one, no command can be adopted, processes that
-    /// leave their run's group outlive the run, and namespaces have no users of their own.
+    /// Path of the supervisor program: see [`supervisor_client::supervisor_program_path`]. If this is `None`, commands run unsupervised.
+    /// Then a restarted worker cannot adopt them, processes that leave the run's process group are not killed, and namespaces do not get
+    /// separate user ids.
     pub supervisor: Option<PathBuf>,
-    /// How supervisors hold the processes of a run.
+    /// The mechanism, such as a cgroup, with which supervisors keep a run's processes from escaping.
     pub containment: ProcessContainment,
-    /// Options of mails.
+    /// Settings for sending mail.
     pub mail: MailOptions,
-    /// What tasks may do.
+    /// Settings that restrict what tasks may do.
     pub tasks: TaskOptions,
-    /// Gets a span for each attempt.
+    /// Records a trace span for each attempt.
     pub tracer: Tracer,
-    /// Executes the work of the cluster itself. Only for the worker of a node.
+    /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this executor.
     pub node_tasks: Option<NodeQueueExecutor>,
 }
 
-/// What a worker needs to know about tasks.
+/// Settings that control how a worker restricts and isolates tasks.
 #[derive(Clone, Debug, Default)]
 pub struct TaskOptions {
-    /// What the worker's owner allows.
+    /// The restrictions that the worker's owner has set for tasks.
     pub rules: OwnerRules,
-    /// The data folder of this process, which contains the worker's.
+    /// The daemon's data folder. The worker's folder is inside it.
     pub data_dir: PathBuf,
     /// Whether the cluster belongs to the user of this process, and is on this machine only.
     pub is_local: bool,
@@ -127,7 +130,7 @@ pub struct TaskOptions {
 /// Why a worker could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
-    /// Its folder cannot be created.
+    /// The worker's folder cannot be created.
     #[error("the worker's folder {dir} cannot be made: {source}; check its owner and the disk", dir = dir.display())]
     Dir {
         /// The folder.
@@ -135,13 +138,13 @@ pub enum WorkerError {
         /// Error from the operating system.
         source: io::Error,
     },
-    /// Its journal cannot be used.
+    /// The worker's journal cannot be used.
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// The number of slots is out of range.
     #[error("{0} slots; a worker has 1 to {WORKER_SLOTS_MAX}")]
     Slots(u32),
-    /// Processes cannot be held as configured.
+    /// The configured process containment, such as a cgroup, is not available.
     #[error(transparent)]
     NotHeld(#[from] ContainmentError),
 }
@@ -149,11 +152,11 @@ pub enum WorkerError {
 /// The state of a worker, for status pages and metrics.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WorkerStatus {
-    /// The engine's view.
+    /// Status of the worker's protocol engine.
     pub engine: Status,
     /// Number of attempts started so far.
     pub started: u64,
-    /// Why the journal cannot be written any more. The worker takes no new attempts then.
+    /// The reason why the journal can no longer be written. While this is set, the worker takes no new attempts.
     pub journal_failure: Option<String>,
     /// Whether the worker has ended.
     pub gone: bool,
@@ -163,11 +166,11 @@ pub struct WorkerStatus {
 pub struct Worker;
 
 impl Worker {
-    /// Starts a worker with credentials for the nodes. Must be called within a runtime. It dials as soon as a node is known, and never
-    /// gives up.
+    /// Starts a worker that authenticates to the nodes with `credentials`. Must be called within a tokio runtime. The worker connects as
+    /// soon as it knows a node's address, and retries for ever.
     ///
     /// # Errors
-    /// The folder, the journal or the number of slots cannot be used.
+    /// Fails if the folder or the journal cannot be used, or if the number of slots is out of range.
     pub fn start(
         options: WorkerOptions,
         credentials: impl Into<WorkerCredentials>,
@@ -180,7 +183,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     if !(1..=WORKER_SLOTS_MAX).contains(&options.slots) {
         return Err(WorkerError::Slots(options.slots));
     }
-    // Absolute, because supervisors have a working directory of their own.
+    // Make the path absolute, because supervisors run in a different working directory.
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
     let dir_error = |source| WorkerError::Dir { dir: dir.clone(), source };
     let folders = WorkFolders::create(&dir).map_err(dir_error)?;
@@ -308,7 +311,7 @@ fn find_detached_attempts(
                     adopted.push(record);
                 }
             }
-            // The attempt has ended. Its files are removed when the leader has recorded that.
+            // The attempt has ended. Its files are removed once the leader has recorded its end.
             Some(_) => {}
             None => forgotten.push(token),
         }
@@ -316,7 +319,7 @@ fn find_detached_attempts(
     (adopted, forgotten)
 }
 
-/// Holds a worker. Dropping it ends the worker like a crash.
+/// Handle to a running worker. Dropping the handle aborts the worker, as if it had crashed.
 #[derive(Debug)]
 pub struct WorkerHandle {
     leave: mpsc::Sender<Duration>,
@@ -327,31 +330,33 @@ pub struct WorkerHandle {
 }
 
 impl WorkerHandle {
-    /// Returns the worker's state, now and from now on.
+    /// Returns a channel with the worker's current status and all later updates.
     pub fn status(&self) -> watch::Receiver<WorkerStatus> {
         self.status.clone()
     }
 
     /// Begins to [`drain`](Self::drain) without waiting for the end.
     pub fn begin_drain(&self, timeout: Duration) {
-        // If the queue is full, the worker has been told often enough.
+        // Ignore a full channel, because it already holds drain requests.
         let _ = self.leave.try_send(timeout);
     }
 
-    /// Lets the worker leave: it takes no new runs, current ones have `timeout` to end and are then told to, results are reported, and the
-    /// leader is told goodbye. Returns when the worker has ended, at most some seconds after the timeout and the grace.
+    /// Shuts the worker down gracefully. The worker takes no new runs. Current runs get `timeout` to finish, and are then asked to
+    /// terminate. The worker reports their results, and tells the leader that it is leaving. Returns when the worker has ended, at most a
+    /// few seconds after the timeout plus the grace period.
     ///
     /// May be called again to shorten the timeout.
     pub async fn drain(&self, timeout: Duration) {
-        // Fails if the worker has ended.
+        // Ignore the error, because it only means that the worker has already ended.
         let _ = self.leave.send(timeout).await;
         let _ = self.status.clone().wait_for(|status| status.gone).await;
     }
 
-    /// Lets the worker leave because its daemon stops. Commands and containers continue, and the next worker on this folder adopts them.
-    /// Other runs are [drained](Self::drain), and so are all if none can survive the daemon.
+    /// Stops the worker because its daemon is stopping. Commands and containers keep running, and the next worker process that uses this
+    /// folder adopts them. Other runs are [drained](Self::drain). If no run can outlive the daemon, for example because the machine shuts
+    /// down, all runs are drained.
     pub async fn stop(&self, timeout: Duration) {
-        // Stop taking runs, but let current ones continue until it is known whether they can survive the daemon.
+        // Stop taking new runs. Let the current runs continue while we find out whether they can outlive the daemon.
         self.begin_drain(Duration::MAX);
         match (survival::reason_runs_cannot_survive().await, &self.supervision) {
             (Some(reason), _) => tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them"),

@@ -2,7 +2,8 @@
 //!
 //! The worker itself is in the library, which nodes use too. This file only adds the subcommands, the start message and the signals.
 #![forbid(unsafe_code)]
-// These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
+// Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep running when its terminal is closed or the
+// disk is full.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 use clap::{CommandFactory, Parser};

@@ -1,4 +1,4 @@
-//! Blocking work that a task causes, limited for each namespace.
+//! Runs blocking work for tasks on other threads, and limits the number of threads for each namespace.
 //!
 //! Such work cannot be cancelled, so it can outlive its run. Without a limit, one namespace could take all threads of the process.
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use tokio::sync::Semaphore;
 
-/// Threads for one kind of work.
+/// Limits how many threads each namespace may use for one kind of blocking work.
 pub(crate) struct NamespaceThreads {
     per_namespace: usize,
     in_use: Mutex<BTreeMap<String, Weak<Semaphore>>>,

@@ -1,8 +1,8 @@
 //! Reaps orphaned processes if this process is init, as in a container that has no other init.
 //!
-//! A process that a run leaves behind becomes a child of init, and stays a zombie until init reaps it. Reaping every child would steal the
-//! exit status from attempts. They reap their own processes within seconds, so only a zombie that two consecutive scans find counts as an
-//! orphan.
+//! A process that a run leaves behind becomes a child of init, and stays a zombie until init reaps it. This module must not reap every
+//! child, because attempts need the exit status of their own processes. An attempt reaps its process within seconds. So a zombie counts as
+//! an orphan only if two consecutive scans find it.
 
 use rustix::process::{Pid, WaitOptions, getpid, waitpid};
 use sched_supervisor::{ProcessStat, processes};
@@ -14,10 +14,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-/// Time between two scans. An attempt reaps its own process much sooner.
+/// Interval between scans for zombie processes. It is much longer than an attempt needs to reap its own process.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Reaps orphans until the result is dropped. Does nothing unless this process is init. Must be called within a runtime.
+/// Reaps orphans until the returned `JoinSet` is dropped. Does nothing unless this process is init. Must be called within a runtime.
 pub(crate) fn start_reaper() -> JoinSet<()> {
     let mut reaper = JoinSet::new();
     if getpid().is_init() {
@@ -30,7 +30,7 @@ pub(crate) fn start_reaper() -> JoinSet<()> {
 }
 
 async fn reap_orphans(mut child_ended: Signal) {
-    // Children often end in bursts, and one scan covers all of them.
+    // Wait a while after `SIGCHLD` before scanning, because children often exit in bursts and one scan then covers them all.
     while child_ended.recv().await.is_some() {
         let mut seen = BTreeSet::new();
         loop {
@@ -57,7 +57,7 @@ async fn reap_orphans(mut child_ended: Signal) {
     }
 }
 
-/// Returns the children of `parent` that have ended and were not asked for their status.
+/// Returns the children of `parent` that have exited but have not been reaped.
 fn zombie_children(proc: &Path, parent: Pid) -> io::Result<BTreeSet<i32>> {
     let ended = |stat: &ProcessStat| stat.ended && stat.parent == parent.as_raw_pid();
     Ok(processes(proc)?.filter(ended).map(|stat| stat.pid).collect())

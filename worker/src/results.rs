@@ -1,7 +1,8 @@
-//! The files through which a command or container gives its result and gets its inputs.
+//! The files in which a command or container receives its inputs and writes its result.
 //!
-//! Each attempt has a folder `results/TOKEN` until the cluster has recorded its end, so a worker that adopts it finds its result. The
-//! folder belongs to the worker. A command of another user owns only the files in it, and can neither replace them nor add any.
+//! Each attempt has a folder `results/TOKEN`. The folder is kept until the cluster has recorded the attempt's end, so a restarted worker
+//! can still find the result. The worker's user owns the folder. A command that runs as another user owns only the files inside, so it
+//! cannot replace them or add new files.
 
 use crate::offload::NamespaceThreads;
 use crate::wire::Job;
@@ -22,7 +23,7 @@ use tokio::task::spawn_blocking;
 const FOLDER: &str = "results";
 /// Name of the result file in an attempt's folder.
 pub(crate) const RESULT_FILE: &str = "result";
-/// Name of the folder of inputs in an attempt's folder.
+/// Name of the subfolder that holds an attempt's inputs.
 pub(crate) const INPUTS_FOLDER: &str = "inputs";
 /// Longest file name on Linux.
 const FILE_NAME_BYTES_MAX: usize = 255;
@@ -30,18 +31,19 @@ const FILE_NAME_BYTES_MAX: usize = 255;
 /// Threads that delete folders. A deletion can block while a leftover process of the command holds the result file's lock.
 static DELETE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
 
-/// The user of an attempt's files.
+/// The user who needs access to an attempt's result and input files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FileUser {
     /// The user that the worker runs as.
     Worker,
-    /// The one with this user and group id.
+    /// Another user, given by user id and group id.
     Other(u32, u32),
-    /// Any user of a container. Only its mounts lead to the files.
+    /// The user that a container runs as, which can be any user. The files are open to all users, but other users can reach them only
+    /// through the container's mounts.
     Container,
 }
 
-/// The folders of all attempts.
+/// Manages the folders that hold each attempt's result and inputs.
 #[derive(Debug)]
 pub(crate) struct ResultFolders {
     dir: PathBuf,
@@ -50,7 +52,7 @@ pub(crate) struct ResultFolders {
 }
 
 impl ResultFolders {
-    /// Opens the folders of a worker, and deletes the unused ones in the background.
+    /// Opens a worker's `results` folder. In the background, deletes each subfolder that does not belong to an attempt in `used`.
     pub(crate) fn open(worker_dir: &Path, used: BTreeSet<AttemptToken>) -> io::Result<Self> {
         let dir = worker_dir.join(FOLDER);
         let is_root = rustix::process::geteuid().is_root();
@@ -58,7 +60,8 @@ impl ResultFolders {
         let kept: BTreeSet<PathBuf> = used.iter().map(|token| dir.join(format_token(*token))).collect();
         let found = fs::read_dir(&dir)?.map(|found| Ok(found?.path()));
         for path in found.collect::<io::Result<BTreeSet<PathBuf>>>()?.difference(&kept) {
-            // Rename the folder first: the same attempt may be sent again and need the name while the deletion still runs.
+            // Rename the folder before deleting it. The worker may receive the same attempt again, and need the folder's name while the
+            // deletion is still running.
             let aside = dir.join(format!("old-{:016x}", rand::random::<u64>()));
             if fs::rename(path, &aside).is_ok() {
                 delete_in_background(aside);
@@ -102,7 +105,8 @@ impl ResultFolders {
         spawn_blocking(create).await?
     }
 
-    /// Returns the result of an attempt. Of one that is too large, it returns one byte more than the limit.
+    /// Reads an attempt's result file. If the result is too large, reading stops one byte past the size limit, so that the caller can
+    /// detect the excess.
     pub(crate) async fn read(&self, token: AttemptToken) -> io::Result<Vec<u8>> {
         let path = self.path(token).join(RESULT_FILE);
         match spawn_blocking(move || read_result(&path, false, RESULT_BYTES_MAX)).await? {
@@ -112,7 +116,7 @@ impl ResultFolders {
         }
     }
 
-    /// Deletes the folder of an attempt whose end is recorded, in the background.
+    /// Deletes an attempt's folder in the background. Called after the cluster has recorded the attempt's end.
     pub(crate) fn delete(&self, token: AttemptToken) {
         if self.used.lock().remove(&token) {
             delete_in_background(self.path(token));
@@ -120,7 +124,8 @@ impl ResultFolders {
     }
 }
 
-/// Returns the environment variables that name the files of an attempt, which sees its folder under this path.
+/// Returns the environment variables with the paths of an attempt's result file and inputs. `folder` is the attempt's folder as the command
+/// or container sees it.
 pub(crate) fn path_variables(job: &Job, folder: &Path) -> Vec<(&'static str, PathBuf)> {
     let mut variables = vec![(RESULT_VARIABLE, folder.join(RESULT_FILE))];
     if !job.inputs.is_empty() {
@@ -129,7 +134,8 @@ pub(crate) fn path_variables(job: &Job, folder: &Path) -> Vec<(&'static str, Pat
     variables
 }
 
-/// Returns the name of the file for a task's result. Names of tasks can contain what no file name can.
+/// Returns the name of the input file that holds an upstream task's result. Escapes the task's name, because it may not be a valid file
+/// name.
 fn file_name(task: &str) -> OsString {
     let name = match task {
         "." | ".." => task.replace('.', "%2E"),

@@ -1,6 +1,7 @@
-//! The services of the package, as `schednode setup` and `schedworker setup` change them.
+//! Configures the systemd services that the sched package installs. `schednode setup` and `schedworker setup` use this module.
 //!
-//! Both commands check everything before they write. Each file is replaced in one step, and a second call completes an interrupted one.
+//! Both commands check everything before they write. Each file is replaced atomically. If a setup is interrupted, running the command again
+//! completes it.
 
 use crate::config::{WorkerConfig, WorkerSettings};
 use clap::parser::ValueSource;
@@ -26,10 +27,10 @@ pub struct Service {
 }
 
 impl Service {
-    /// Reads the settings of a service that this process may change.
+    /// Reads a service's settings file, in order to change it.
     ///
     /// # Errors
-    /// This process is not root, or the service is not installed.
+    /// Fails if this process is not root, or if the service is not installed.
     pub fn open(name: &'static str) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("only root can set up a service; use sudo".to_owned());
@@ -43,20 +44,20 @@ impl Service {
         Ok(Self { name, path, lines })
     }
 
-    /// Returns a setting that has no special characters.
+    /// Returns the value of a setting. Does not undo escaping, so use it only for values without special characters.
     pub fn get(&self, variable: &str) -> Option<&str> {
         let mut values = self.lines.iter().filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
         values.next_back().map(|value| value.trim().trim_matches('"'))
     }
 
-    /// Changes a setting in its line, or adds one.
+    /// Sets a variable. Replaces the line that defines it, or appends a new line.
     pub fn set(&mut self, variable: &str, value: &str) {
         let prefix = format!("{variable}=");
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,[]".contains(c);
         let line = if value.chars().all(is_plain) {
             format!("{prefix}{value}")
         } else {
-            // As `EnvironmentFile=` in systemd.exec(5) reads it.
+            // Quote and escape the value in the syntax of `EnvironmentFile=`: see systemd.exec(5).
             format!("{prefix}\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
         };
         match self.lines.iter_mut().rfind(|old| old.starts_with(&prefix)) {
@@ -68,25 +69,26 @@ impl Service {
     /// Writes the settings.
     ///
     /// # Errors
-    /// The file cannot be replaced. Then the old one is unchanged.
+    /// Fails if the file cannot be replaced. The old file is then unchanged.
     pub fn save(&self) -> Result<(), String> {
         replace_private_file(&self.path, &(self.lines.join("\n") + "\n"), None).map_err(|e| e.to_string())
     }
 
-    /// Starts the service with its settings, now and at each boot. Commands that it runs continue.
+    /// Enables the service at boot, and starts or restarts it with the saved settings. Task commands that are already running survive the
+    /// restart.
     ///
     /// # Errors
-    /// It does not start.
+    /// Fails if the service does not start.
     pub fn start(&self) -> Result<(), String> {
         let started = systemctl(&["enable", self.name]).and_then(|_| systemctl(&["restart", self.name]));
         started.map(drop).map_err(|e| format!("{e}; `journalctl --unit {}` has the reason", self.name))
     }
 }
 
-/// Reads a token or key from standard input, which no list of processes shows.
+/// Reads a token or key from standard input. Unlike an argument, standard input does not show up in process listings.
 ///
 /// # Errors
-/// The input is not text.
+/// Fails if the input is not text.
 pub fn read_input() -> Result<String, String> {
     let mut text = String::new();
     let read = io::stdin().take(INPUT_BYTES_MAX).read_to_string(&mut text);
@@ -94,11 +96,11 @@ pub fn read_input() -> Result<String, String> {
     Ok(text.trim().to_owned())
 }
 
-/// Stores the flags of the command line as settings of the worker's service, and starts it. With a token, first asks the cluster whether it
-/// accepts the token.
+/// Saves the command-line flags as settings of the worker's systemd service, and starts the service. If `reads_token` is set, first reads a
+/// token from standard input and checks that the cluster accepts it.
 ///
 /// # Errors
-/// A flag is invalid, the cluster does not answer or refuses the token, or the service does not start.
+/// Fails if a flag is invalid, the cluster does not reply or rejects the token, or the service does not start.
 pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, reads_token: bool) -> Result<(), String> {
     let mut service = Service::open("schedworker")?;
     for flag in WorkerSettings::augment_args(clap::Command::new("")).get_arguments() {

@@ -1,23 +1,24 @@
-//! Signal handling: which signals stop the daemon, and which it ignores. Without a handler, most would kill it at once.
+//! Signal handling: which signals stop the daemon, and which it ignores. Without a handler, most signals would kill the daemon immediately.
 
 use std::io::{self, IsTerminal};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Name of the signal that tells of a closed terminal.
+/// Name of the signal that a process receives when its terminal closes.
 pub const SIGHUP_NAME: &str = "HUP";
-/// Name of the signal of Ctrl-C.
+/// Name of the signal that Ctrl-C sends.
 pub const SIGINT_NAME: &str = "INT";
 
 /// Receivers for this process's signals.
 #[derive(Debug)]
 pub struct Signals {
-    /// `TERM`, `INT` and `QUIT`.
+    /// Receivers for the signals that stop the process: `TERM`, `INT` and `QUIT`.
     stop: [Signal; 3],
     hang_up: Signal,
-    /// `USR1` and `USR2`, which tell other daemons to reopen their logs.
+    /// `USR1` and `USR2`, which this daemon ignores. Many other daemons use them as a request to reopen log files.
     others: [Signal; 2],
-    /// Whether `HUP` stops this process. It does if the process was started from a terminal; otherwise it comes from log rotation or a
-    /// reload. A closing terminal sends several, so `HUP` never counts as the second stop signal.
+    /// Whether `HUP` stops this process. This is true if the process was started from a terminal. Without a terminal, `HUP` comes from log
+    /// rotation or a reload, and is ignored. A closing terminal sends `HUP` several times, so `HUP` never counts as the second stop signal,
+    /// which forces an immediate exit.
     hang_up_stops: bool,
 }
 
@@ -25,7 +26,7 @@ impl Signals {
     /// Installs the signal handlers.
     ///
     /// # Errors
-    /// The system refuses to install a handler.
+    /// Fails if the system refuses to install a handler.
     pub fn install() -> io::Result<Self> {
         Ok(Self {
             stop: [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::quit())?],
@@ -35,7 +36,7 @@ impl Signals {
         })
     }
 
-    /// Waits for a signal to stop, and returns its name.
+    /// Waits for a signal that tells the process to stop, and returns the signal's name.
     pub async fn wait_for_stop(&mut self) -> &'static str {
         let name = self.next_stop_signal().await;
         self.hang_up_stops = false;

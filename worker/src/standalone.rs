@@ -1,7 +1,7 @@
-//! The stand-alone worker, `schedworker`. It stores nothing of the cluster, opens no port, and finds the leader through any node.
+//! The stand-alone worker, `schedworker`. It stores no cluster state, opens no port, and finds the leader through any node.
 //!
 //! It wraps the same worker that a node has, and adds what a node would provide: a locked data folder, a name and credentials. The folder
-//! remembers its cluster, so that its journal is never used with another one.
+//! remembers its cluster, so that its journal is never used with another cluster.
 
 use crate::config::WorkerConfig;
 use crate::output::OutputLimits;
@@ -19,13 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Locked while a worker uses the folder.
+/// The file that a worker locks while it uses the data folder.
 const LOCK_FILE: &str = "LOCK";
-/// The name that was generated with the folder.
+/// The file that stores the worker's generated name.
 const NAME_FILE: &str = "NAME";
-/// The cluster that the folder belongs to.
+/// The file that stores the id of the cluster to which the data folder belongs.
 const CLUSTER_FILE: &str = "CLUSTER";
-/// A file that only the folder of a node has.
+/// A file that exists only in a node's data folder. A worker rejects a folder that contains it.
 const NODE_FILE: &str = "IDENTITY";
 /// Maximum size of the files `NAME` and `CLUSTER`.
 const FILE_BYTES_MAX: u64 = 1024;
@@ -42,13 +42,13 @@ pub enum StandaloneError {
     Folder {
         /// The file or folder concerned.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// Another worker uses the folder.
     #[error("{} is in use by another worker; each needs a folder of its own", .0.display())]
     InUse(PathBuf),
-    /// The folder is a node's.
+    /// The folder is the data folder of a node.
     #[error("{} is the data folder of a node; a worker needs a folder of its own", .0.display())]
     OfANode(PathBuf),
     /// The folder belongs to another cluster.
@@ -80,19 +80,20 @@ pub enum StandaloneError {
 struct Folder {
     dir: PathBuf,
     name: String,
-    /// Keeps other workers out of the folder.
+    /// A file lock that keeps other workers from using the folder.
     _lock: File,
 }
 
 impl Folder {
-    /// Opens or creates the folder, and keeps others out of it. `name` takes precedence over the generated one.
+    /// Opens or creates the data folder, makes it private, and locks it against other workers. If `name` is not empty, it is used instead
+    /// of the generated worker name.
     fn open(dir: &Path, name: &str) -> Result<Self, StandaloneError> {
         let failed = |path: &Path| {
             let path = path.to_owned();
             move |source| StandaloneError::Folder { path, source }
         };
         fs::create_dir_all(dir).map_err(failed(dir))?;
-        // Runs put links and files of other users into their folders.
+        // Exempt these folders from the ownership check, because runs put symbolic links and files owned by other users into them.
         let files_of_runs = ["work", "namespaces", "output", "results"].map(|folder| dir.join("worker").join(folder));
         sched_ownership::restrict_to_owner(dir, &files_of_runs)?;
         if dir.join(NODE_FILE).exists() {
@@ -126,7 +127,7 @@ impl Folder {
         known.ok().flatten().unwrap_or_default()
     }
 
-    /// Checks that the folder belongs to this cluster, or notes that it does from now on.
+    /// Checks that the folder belongs to `cluster`. If the folder has no cluster id yet, stores this id in it.
     fn bind_to_cluster(&self, cluster: &str) -> Result<(), StandaloneError> {
         let path = self.dir.join(CLUSTER_FILE);
         let failed = |source| StandaloneError::Folder { path: path.clone(), source };
@@ -140,7 +141,7 @@ impl Folder {
     }
 }
 
-/// Returns the one line of a file; nothing when there is no file or nothing in it.
+/// Reads a one-line file. Returns `None` if the file is missing or empty.
 fn read(path: &Path) -> io::Result<Option<String>> {
     match fs::metadata(path) {
         Ok(meta) if meta.len() > FILE_BYTES_MAX => Err(io::Error::other("is larger than it can be")),
@@ -153,7 +154,7 @@ fn read(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Writes a file whole or not at all.
+/// Writes a file atomically.
 fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
     let draft = dir.join(format!("{file}.new"));
     let mut new = File::create(&draft)?;
@@ -168,12 +169,13 @@ fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
 pub(crate) fn hostname() -> String {
     let name = sched_client::machine::host_name().unwrap_or_default();
     let plain = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c));
-    // The name of a worker has at most 256 bytes, including its suffix.
+    // Truncate the host name, so that the worker's name stays within 256 bytes after the random suffix is added.
     let short: String = plain.take(200).collect();
     if short.is_empty() { "worker".to_owned() } else { short }
 }
 
-/// Returns the credentials: the token file, the cluster key, or those of the environment. Reads the token, so that a mistake shows at once.
+/// Returns the worker's credentials. They come from the token file if it is set, else from the cluster key file, else from the environment.
+/// Reads the token once, so that a mistake shows at startup.
 fn credentials(token_file: Option<&Path>, key_file: Option<&Path>) -> Result<Credentials, ClientError> {
     let environment = |name: &str| match token_file {
         Some(file) if name == "SCHED_TOKEN_FILE" => Some(file.as_os_str().to_owned()),
@@ -188,7 +190,7 @@ fn credentials(token_file: Option<&Path>, key_file: Option<&Path>) -> Result<Cre
     Ok(credentials)
 }
 
-/// Notes the cluster that a leader names, unless the folder belongs to one already.
+/// Waits until a leader sends the cluster's id, and stores it in the folder, unless the folder already has a cluster id.
 async fn store_cluster_id(folder: Arc<Folder>, mut status: watch::Receiver<WorkerStatus>) {
     let named = status.wait_for(|status| status.engine.cluster.is_some()).await;
     if let Some(cluster) = named.ok().and_then(|status| status.engine.cluster.clone())
@@ -198,7 +200,7 @@ async fn store_cluster_id(folder: Arc<Folder>, mut status: watch::Receiver<Worke
     }
 }
 
-/// A stand-alone worker whose folder is open.
+/// A stand-alone worker that has opened its data folder, but has not started yet.
 #[derive(Debug)]
 pub struct StandaloneWorker {
     config: WorkerConfig,
@@ -208,10 +210,10 @@ pub struct StandaloneWorker {
 }
 
 impl StandaloneWorker {
-    /// Opens the folder.
+    /// Opens the data folder, and loads the credentials.
     ///
     /// # Errors
-    /// Says what is wrong with the folder, the credentials or an address, and what to do about it.
+    /// Fails if the folder, the credentials or an address cannot be used. The error says how to fix the problem.
     pub fn open(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
         let folder = Folder::open(&config.data_dir, &config.name)?;
         config.name.clone_from(&folder.name);
@@ -225,15 +227,16 @@ impl StandaloneWorker {
         Ok(Self { client: client.build()?, config, folder, credentials })
     }
 
-    /// Returns the configuration, with the name that the folder gave.
+    /// Returns the configuration. If no worker name was configured, the result contains the generated name that is stored in the data
+    /// folder.
     pub fn config(&self) -> &WorkerConfig {
         &self.config
     }
 
-    /// Starts the worker. A new one first waits until some node has said which cluster this is.
+    /// Starts the worker. If the data folder has no cluster id yet, first waits until a node reports the id.
     ///
     /// # Errors
-    /// The folder belongs to another cluster, or the worker cannot be started.
+    /// Fails if the folder belongs to another cluster, or if the worker cannot be started.
     pub async fn start(self) -> Result<RunningWorker, StandaloneError> {
         if let Some(cluster) = self.fetch_cluster_id().await {
             self.folder.bind_to_cluster(&cluster)?;
@@ -242,7 +245,7 @@ impl StandaloneWorker {
         let folder = Arc::new(folder);
         let known = folder.clone();
         let mut join = config.join.clone();
-        // Workers that start together do not all ask the same node first.
+        // Begin at a random address, so that workers that start together do not all contact the same node first.
         let first = rand::random_range(0..join.len());
         join.rotate_left(first);
         let (_, nodes) = watch::channel(join);
@@ -264,7 +267,8 @@ impl StandaloneWorker {
             tasks: TaskOptions {
                 rules: config.owner.clone(),
                 data_dir: folder.dir.clone(),
-                // Loopback addresses alone are not enough, because a shared cluster can have a node on this machine.
+                // The cluster counts as local only if the worker also uses this user's own cluster key. Loopback addresses alone do not
+                // prove it, because a shared cluster can have a node on this machine.
                 is_local: config.joins_by_loopback() && credentials.is_own_cluster_key(&|name| std::env::var_os(name)),
             },
             tracer: tracer.clone(),
@@ -276,8 +280,9 @@ impl StandaloneWorker {
         Ok(RunningWorker { config, worker, tracer, _folder: folder })
     }
 
-    /// Asks the nodes for the cluster's id until one replies. Returns `None` if the token has no right to ask. A folder that knows its
-    /// cluster gets only one try, because it may have runs to adopt. In both cases the leader checks the id later.
+    /// Asks the nodes for the cluster's id, and retries until a node replies. Returns `None` if the worker's access token lacks the right
+    /// to ask. Also returns `None` after one failed try if the data folder already stores a cluster id, because the worker may have runs to
+    /// adopt and must not wait. In both cases, the leader checks the id later.
     async fn fetch_cluster_id(&self) -> Option<String> {
         let mut silent = false;
         loop {
@@ -285,7 +290,7 @@ impl StandaloneWorker {
                 Ok(status) if !status.cluster.is_empty() => return Some(status.cluster),
                 Err(e) if e.refusal() == Some(v1::FailureKind::Denied) => return None,
                 _ if !self.folder.cluster().is_empty() => return None,
-                // Logged once, because it may take long.
+                // Log only the first unsuccessful try, because the wait can be long.
                 Ok(_) if !silent => tracing::info!("the nodes have not formed a cluster yet; waiting for it"),
                 Err(e) if !silent => tracing::warn!(error = %e, "no node of --join answers; trying until one does"),
                 _ => {}
@@ -296,7 +301,7 @@ impl StandaloneWorker {
     }
 }
 
-/// A stand-alone worker that runs.
+/// A running stand-alone worker.
 #[derive(Debug)]
 pub struct RunningWorker {
     config: WorkerConfig,
@@ -306,7 +311,7 @@ pub struct RunningWorker {
 }
 
 impl RunningWorker {
-    /// Returns what the worker is doing, now and from now on.
+    /// Returns a channel with the worker's current status and all later updates.
     pub fn status(&self) -> watch::Receiver<WorkerStatus> {
         self.worker.status()
     }

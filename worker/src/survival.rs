@@ -1,7 +1,8 @@
-//! Whether commands and containers can survive the end of this daemon.
+//! Decides whether commands and containers can keep running after this daemon exits.
 //!
-//! Usually they can, and the next worker adopts them. They cannot if the daemon's container ends with it, or if the machine shuts down.
-//! Then the worker drains them instead of detaching them.
+//! Usually they can, and the next worker process adopts them. They cannot if the daemon itself runs in a container that stops when the
+//! daemon exits, or if the machine shuts down. In these cases the worker drains the runs (waits for them to end) instead of leaving them
+//! running.
 
 use rustix::process::{Pid, getpid, getppid};
 use std::process::Stdio;
@@ -9,12 +10,13 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Programs that start a container's main process, and end with it.
+/// Init programs that start a container's main process, and exit when that process exits.
 const CONTAINER_INITS: [&str; 5] = ["tini", "docker-init", "dumb-init", "podman-init", "catatonit"];
-/// Time for systemd to say whether the machine shuts down. Without a reply, the runs continue.
+/// Timeout for asking systemd whether the machine is shutting down. If systemd does not reply, the worker assumes that the machine stays
+/// up, and lets its runs continue.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns why the processes of runs end soon after this one, if they do.
+/// Returns the reason why the processes of runs cannot outlive this daemon, or `None` if they can.
 pub(crate) async fn reason_runs_cannot_survive() -> Option<&'static str> {
     let init = std::fs::read_to_string("/proc/1/comm").unwrap_or_default();
     if is_main_process(getpid(), getppid(), init.trim_end()) {
@@ -23,20 +25,22 @@ pub(crate) async fn reason_runs_cannot_survive() -> Option<&'static str> {
     is_shutting_down().await.then_some("the machine shuts down")
 }
 
-/// Whether the container of a process ends with it. A process without a parent was started from outside of its namespace, as in a pod whose
-/// containers share one.
+/// Whether `this` is a container's main process, so that the container stops when it exits. A process without a visible parent counts too.
+/// It was started from outside its PID namespace, as happens in a pod whose containers share a PID namespace.
 fn is_main_process(this: Pid, parent: Option<Pid>, init: &str) -> bool {
     this.is_init() || parent.is_none_or(|parent| parent.is_init() && CONTAINER_INITS.contains(&init))
 }
 
-/// Whether the machine is shutting down. Detached processes would then be signalled last, when network and mounts are already gone.
+/// Whether the machine is shutting down. Runs should not be left running then, because systemd would stop them last, when network and
+/// mounts are already gone.
 async fn is_shutting_down() -> bool {
     if !sd_notify::booted().unwrap_or(false) {
         return false;
     }
     let mut command = Command::new("systemctl");
     command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
-    // Newer versions would report their exit to systemd, as if they were this service.
+    // Hide the notification socket. Newer versions of `systemctl` would use it to report their own exit to systemd, as if they were this
+    // service.
     command.env_remove("NOTIFY_SOCKET");
     match timeout(RESPONSE_TIMEOUT, command.output()).await {
         Ok(Ok(answer)) if !answer.stdout.is_empty() => answer.stdout.trim_ascii() == b"stopping",

@@ -1,6 +1,7 @@
-//! Traces over OTLP: when a run waited and when it was executed, as spans in the trace of its caller.
+//! Exports traces over OTLP. A run's waiting time and execution appear as spans in the caller's trace.
 //!
-//! Spans are best effort. They wait in a bounded queue, and are dropped when the collector is slow or away. Nothing waits for them.
+//! Export is best effort, and never delays other work. Spans wait in a bounded queue, and are dropped if the collector is slow or
+//! unreachable.
 
 pub use opentelemetry::KeyValue;
 pub use opentelemetry::trace::SpanKind;
@@ -18,17 +19,17 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Maximum number of spans that wait for the collector. Further ones are dropped.
+/// Maximum number of spans that wait for the collector. Further spans are dropped.
 const QUEUE_MAX: usize = 4096;
 /// Maximum number of spans per request.
 const BATCH_MAX: usize = 512;
-/// How long a span waits for others, to share a request with them.
+/// Maximum time that a span is held back, so that several spans can be sent in one request.
 const SPAN_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for sending the last spans.
+/// Timeout for sending the remaining spans when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Path of the collector for traces, below its address.
+/// URL path for traces, which is appended to the collector's base URL.
 const PATH: &str = "/v1/traces";
 
 /// Sends spans to a collector, or does nothing if none is configured. Clones share one queue.
@@ -41,7 +42,7 @@ struct Queue {
     counts: Arc<SpanCounts>,
 }
 
-/// Number of spans by what became of them.
+/// Counters of exported and dropped spans.
 #[derive(Debug, Default)]
 struct SpanCounts {
     exported: AtomicU64,
@@ -51,26 +52,26 @@ struct SpanCounts {
 #[derive(Debug)]
 enum ExportQueueItem {
     Span(Box<SpanData>),
-    /// Answered when all earlier spans are sent.
+    /// A flush request. The exporter signals the channel after it has sent all earlier spans.
     Flush(oneshot::Sender<()>),
 }
 
 /// A span that has ended.
 #[derive(Clone, Debug)]
 pub struct Span {
-    /// Its own ids.
+    /// The trace id and span id of this span.
     pub context: TraceContext,
-    /// The span above it, in the same trace.
+    /// The parent span, in the same trace.
     pub parent: Option<TraceContext>,
-    /// A span of another trace that caused it.
+    /// A span in another trace that caused this span.
     pub cause: Option<TraceContext>,
-    /// Name, the same for all spans of a kind.
+    /// Name of the operation, such as `attempt`. All spans for the same kind of operation share the name.
     pub name: &'static str,
-    /// Its role between callers and workers.
+    /// The OpenTelemetry span kind, such as producer or consumer.
     pub kind: SpanKind,
-    /// Start.
+    /// Start time.
     pub started_at: Timestamp,
-    /// End.
+    /// End time.
     pub ended_at: Timestamp,
     /// Attributes, named like the fields of log lines.
     pub attributes: Vec<KeyValue>,
@@ -79,8 +80,8 @@ pub struct Span {
 }
 
 impl Tracer {
-    /// Starts sending to the collector at `endpoint`, the address without a path for traces. Nothing is sent if it is empty, or if it
-    /// cannot be used, which is logged. Must be called within a runtime.
+    /// Starts sending spans to a collector. `endpoint` is its base URL, without `/v1/traces`. An empty `endpoint` disables tracing. An
+    /// unusable `endpoint` also disables it, and logs an error. Must be called within a runtime.
     ///
     /// The variable `OTEL_EXPORTER_OTLP_HEADERS` can contain headers for the collector, such as a token.
     pub fn start(endpoint: &str, service: &'static str, name: &str) -> Self {
@@ -94,7 +95,7 @@ impl Tracer {
     }
 
     fn connect(endpoint: &str, service: &'static str, name: &str) -> Result<Self, String> {
-        // Building a client without a provider would panic; the daemon installs one first thing.
+        // Check for a TLS provider, because building the client would panic without it. The daemon installs the provider at startup.
         if rustls::crypto::CryptoProvider::get_default().is_none() {
             return Err("no TLS provider is installed in this process".to_owned());
         }
@@ -123,7 +124,7 @@ impl Tracer {
         self.0.is_some()
     }
 
-    /// Sends a span later, if its trace is recorded.
+    /// Queues a span for export, if its trace is sampled.
     pub fn record(&self, span: Span) {
         let Some(queue) = self.0.as_ref().filter(|_| span.context.sampled) else {
             return;
@@ -133,13 +134,13 @@ impl Tracer {
         }
     }
 
-    /// Waits until all recorded spans are sent or dropped, for at most two seconds. For the end of a process.
+    /// Waits until all recorded spans are sent or dropped, for at most two seconds. Call this before the process exits.
     pub async fn flush(&self) {
         let Some(queue) = &self.0 else { return };
         let (done, sent) = oneshot::channel();
         let flushed = async {
             if queue.items.send(ExportQueueItem::Flush(done)).await.is_ok() {
-                // Fails only if the exporter has ended, and then there is nothing to wait for.
+                // Ignore the error. It only means that the exporter has ended, so there is nothing to wait for.
                 let _ = sent.await;
             }
         };
@@ -179,7 +180,7 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueIte
             }
             Err(error) => {
                 counts.dropped.fetch_add(count, Ordering::Relaxed);
-                // Logged once, because it may last.
+                // Log only the first failure in a row, because the collector may be down for a long time.
                 if !is_failing {
                     tracing::warn!(%error, "the collector does not accept traces; they are dropped until it does");
                 }
@@ -187,13 +188,13 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueIte
             }
         }
         for done in waiting {
-            // The caller may be gone.
+            // Ignore the error, because the caller of `flush` may have stopped waiting.
             let _ = done.send(());
         }
     }
 }
 
-/// Adds items to a batch until it is full, a caller waits for it, or it has lingered long enough.
+/// Adds queued items to the batch until it is full, contains a flush request, or `SPAN_BATCH_DELAY` has passed.
 async fn fill_batch(items: &mut Vec<ExportQueueItem>, queue: &mut mpsc::Receiver<ExportQueueItem>) {
     let until = Instant::now() + SPAN_BATCH_DELAY;
     while items.len() < BATCH_MAX && !items.iter().any(|item| matches!(item, ExportQueueItem::Flush(_))) {

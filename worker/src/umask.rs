@@ -10,11 +10,11 @@ static INHERITED_UMASK: OnceLock<u32> = OnceLock::new();
 /// Makes all new files and folders of this process, including those of its libraries, accessible only to their owner.
 pub fn keep_files_private() {
     let inherited = umask(Mode::RWXG | Mode::RWXO);
-    // Only the first call sees the inherited umask.
+    // Keep the value from the first call. Later calls would see the umask that this function has set, not the inherited one.
     let _ = INHERITED_UMASK.set(inherited.as_raw_mode());
 }
 
-/// Returns the umask for tasks, if this process has changed its own.
+/// Returns the umask that this process inherited, which tasks should get. Returns `None` if this process has not changed its umask.
 pub(crate) fn task_umask() -> Option<u32> {
     INHERITED_UMASK.get().copied()
 }

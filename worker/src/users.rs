@@ -5,8 +5,9 @@
 //! | runs as root | runs as the user of its namespace, in the namespace's work folder | runs as that user, in a session as under cron |
 //! | runs as another user | runs as the worker's user, in the namespace's work folder | runs only if that is the worker's user |
 //!
-//! User ids are the only boundary. The kernel keeps a process from reading, signalling, tracing and limiting those of other users, so a
-//! command of a root worker cannot touch the worker, its supervisor, a node, or the commands of another namespace.
+//! User ids are the only isolation mechanism. The kernel keeps a process from reading, signalling, tracing and limiting the processes of
+//! other users. So if the worker runs as root, a command cannot touch the worker, its supervisor, a node, or the commands of another
+//! namespace.
 
 mod accounts;
 mod folders;
@@ -24,37 +25,38 @@ use sched_supervisor::pre_exec::Credentials;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// The node's account. With a hyphen and the name of a namespace, it is the account of that namespace.
+/// Name of the system account that a node runs as. A namespace's account is named `sched-NAMESPACE`.
 const SCHED_ACCOUNT: &str = "sched";
 const ROOT_ACCOUNT: &str = "root";
-/// Namespaces share folders such as `/tmp`, so their files are private.
+/// Umask for commands that run as their namespace's user. It makes new files private, because namespaces share folders such as `/tmp`.
 const NAMESPACE_UMASK: u32 = 0o077;
-/// PAM services, of which the first that the machine has is used: Debian's cron, cronie, and that of the package.
+/// PAM services to try, in order. They are installed by Debian's cron, by cronie, and by the sched package. The first service that exists
+/// on the machine is used.
 const PAM_SERVICES: [&str; 3] = ["cron", "crond", "schedworker"];
 const PAM_FOLDERS: [&str; 2] = ["/etc/pam.d", "/usr/lib/pam.d"];
 
-/// Where a command starts, and as whom.
+/// The user and working directory with which a command starts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProcessContext {
     /// `USER` and `LOGNAME`.
     pub(crate) name: OsString,
     /// `HOME`.
     pub(crate) home: OsString,
-    /// User, if it is not the worker's.
+    /// The user to switch to. If this is `None`, the command runs as the worker's user.
     pub(crate) credentials: Option<Credentials>,
-    /// A folder to enter before the change of user.
+    /// A folder that the new process enters before it switches user.
     pub(crate) entry: Option<PathBuf>,
-    /// Working directory: the last of these that the user may enter.
+    /// Candidates for the working directory. The command starts in the last candidate that its user may enter.
     pub(crate) dirs: Vec<PathBuf>,
     pub(crate) umask: Option<u32>,
     pub(crate) login: Option<Login>,
 }
 
-/// The users of a worker's commands.
+/// Determines the user and working directory for each command on a worker.
 #[derive(Debug)]
 pub(crate) struct CommandUsers {
     folders: WorkFolders,
-    /// Users that the worker's owner allows tasks to name.
+    /// Users that tasks may ask to run as. The worker's owner sets this list.
     allowed: AllowList,
     /// Whether each namespace has a user of its own.
     separates_namespaces: bool,
@@ -66,7 +68,7 @@ pub(crate) struct CommandUsers {
 }
 
 impl CommandUsers {
-    /// Returns the users of a worker with these work folders.
+    /// Creates the user lookup for a worker with these work folders.
     pub(crate) fn new(folders: WorkFolders, allowed: AllowList, separates_namespaces: bool) -> Self {
         let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
         Self {
@@ -80,7 +82,7 @@ impl CommandUsers {
         }
     }
 
-    /// Returns users whose commands run as this process does, in one folder.
+    /// Creates an instance for tests, in which commands run in `folder` as this process's user.
     #[cfg(test)]
     pub(crate) fn in_folder(folder: &Path, home: &str, name: &str) -> Self {
         Self {
@@ -90,13 +92,14 @@ impl CommandUsers {
         }
     }
 
-    /// Whether [`process_context`](Self::process_context) needs only a few cached inodes for a command that names neither user nor folder.
-    /// That takes less time than a change of threads.
+    /// Whether [`process_context`](Self::process_context) will be fast for a command that sets neither a user nor a folder. If so, it only
+    /// reads a few cached inodes, which is cheaper than handing the call to another thread.
     pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
         (!self.separates_namespaces || self.of_namespaces.has(namespace)) && self.folders.path(namespace).is_dir()
     }
 
-    /// Returns where a command of a namespace starts. Blocks: it uses files, and may ask a directory service for users.
+    /// Returns the user and working directory for a command in `namespace`. Blocks, because it accesses files and may look up users in a
+    /// directory service.
     pub(crate) fn process_context(
         &self,
         namespace: &str,
@@ -149,7 +152,8 @@ impl CommandUsers {
         }
     }
 
-    /// Returns the account of a namespace, or else a user with a reserved id.
+    /// Returns the user for a namespace's commands. This is the account `sched-NAMESPACE` if it exists. Otherwise it is a user id from a
+    /// reserved range.
     fn namespace_user(&self, namespace: &str) -> Result<User, String> {
         let name = format!("{SCHED_ACCOUNT}-{namespace}");
         match accounts::find_by_name(&name)? {
@@ -183,14 +187,14 @@ impl CommandUsers {
                 "the task is to run as user {name:?}, for which the worker must run as root; it does not"
             ));
         };
-        // Users of services often have no home, or none that they may enter.
+        // Fall back to `/`, because service accounts often have no home folder, or may not enter it.
         let dirs = vec!["/".into(), context.home.clone().into()];
         Ok(ProcessContext { dirs, ..context })
     }
 }
 
-/// Rejects root, the node's user, the users of namespaces and ids without an account, unless the owner's list names them: `any` is not
-/// enough. The check uses the account, because a task can also give root's id or an alias.
+/// Rejects sensitive users unless `allowed` lists them by name; `any` is not enough. These users are root, the node's user, the namespaces'
+/// users, and ids without an account. The check looks at the resolved account, because a task could refer to root by id or by an alias.
 fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
     let is_root = user.credentials.uid == 0;
     if is_root && given != ROOT_ACCOUNT {
@@ -210,10 +214,11 @@ fn pam_service() -> Option<&'static str> {
     PAM_SERVICES.into_iter().find(exists)
 }
 
-/// Inspects files with the rights of a command's user, so that the reason of a run shows nothing that the command could not see. `None`
-/// stands for the worker's own user. Returns `None` if these rights cannot be taken.
+/// Runs `inspect` with the file permissions of a command's user, so that a run's failure reason reveals nothing that the command could not
+/// see. If `user` is `None`, uses the worker's own user. Returns `None` if switching to the user fails.
 ///
-/// Linux keeps credentials for each thread, and this thread ends afterwards. Its real id stays root's, so that the user cannot signal it.
+/// The switch happens on a temporary thread, because Linux keeps credentials per thread. The thread's real user id stays root, so that the
+/// user cannot signal it.
 pub(crate) fn inspect_as<T: Send>(user: Option<&Credentials>, inspect: impl FnOnce() -> T + Send) -> Option<T> {
     let Some(user) = user else { return Some(inspect()) };
     let as_user = || {

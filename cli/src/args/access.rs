@@ -21,7 +21,7 @@ pub(crate) struct Login {
     /// Addresses of nodes, separated by commas
     #[arg(value_name = "HOST:PORT", value_delimiter = ',', required_unless_present = "data_dir")]
     pub(crate) hosts: Vec<String>,
-    /// Log in as an admin, with the cluster key in this data folder of a node, instead of a token
+    /// Log in as an admin without a token, using the cluster key from a node's data folder
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data_dir: Option<PathBuf>,
     /// With --data-dir: your name in the audit log [default: your user name]
@@ -53,7 +53,7 @@ pub(crate) enum TokenVerb {
     Create(Box<CreateToken>),
     /// List the tokens
     List,
-    /// Revoke tokens: from now on, no call with them has an effect
+    /// Revoke tokens, so that calls that use them no longer have any effect
     Revoke(RevokeToken),
 }
 
@@ -70,13 +70,13 @@ pub(crate) struct CreateToken {
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) grant: Grant,
-    /// For workers that serve only these queues
+    /// Allow a worker with this token to serve only these queues
     #[arg(long, value_name = "Q,…", value_delimiter = ',')]
     pub(crate) queues: Vec<String>,
-    /// For workers that have only these labels: gpu allows any value, zone=eu only this value
+    /// Allow a worker to have only these labels: gpu allows any value, zone=eu only this value
     #[arg(long, value_name = "K[=V],…", value_delimiter = ',')]
     pub(crate) labels: Vec<String>,
-    /// For workers whose names begin with one of these prefixes
+    /// Allow only worker names that begin with one of these prefixes
     #[arg(long, value_name = "PREFIX,…", value_delimiter = ',')]
     pub(crate) workers: Vec<String>,
     /// Lifetime of the token after the login, or never for no expiry [default: 90d; for apps and workers never; for nodes 1h]
@@ -85,17 +85,17 @@ pub(crate) struct CreateToken {
     /// Maximum number of calls per second [default: no limit]
     #[arg(long, value_name = "N", value_parser = parse_integer::<NonZeroU32>)]
     pub(crate) rate: Option<NonZeroU32>,
-    /// For a program, which cannot log in: print a token for direct use, for example in SCHED_TOKEN
+    /// Print a token for direct use, for example in SCHED_TOKEN; for programs, which cannot log in
     #[arg(long)]
     pub(crate) program: bool,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Grant {
-    /// The role; it holds in the namespaces of -n NS,… or else in all
+    /// The role; it applies to the namespaces given with -n NS,… or by default to all
     #[arg(long)]
     pub(crate) role: RoleArg,
-    /// For runners that see and run only these tasks, of the namespace `default` unless another is given
+    /// Let a runner see and run only these tasks; their namespace is `default` unless you give another
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub(crate) tasks: Vec<String>,
 }
@@ -105,11 +105,11 @@ pub(crate) struct Grant {
 pub(crate) enum RoleArg {
     /// See tasks and runs
     Viewer,
-    /// Also start, retry and cancel runs
+    /// Like viewer, but may also start, retry and cancel runs
     Runner,
-    /// Also create and change tasks
+    /// Everything that runner may do, plus creating and changing tasks
     Submitter,
-    /// Also manage secrets, workers and the scheduler
+    /// Do everything a submitter can, and manage secrets, workers and the scheduler
     Operator,
     /// Everything
     Admin,
@@ -127,7 +127,7 @@ pub(crate) struct RevokeToken {
     /// Token ids, as `schedcli token list` shows them
     #[arg(value_name = "ID", required_unless_present = "name", value_parser = parse_integer::<u64>)]
     pub(crate) ids: Vec<u64>,
-    /// All tokens with this name, instead of ids; for a person, PROVIDER:ADDRESS or PROVIDER:SUBJECT
+    /// Revoke all tokens with this name; a person's name is PROVIDER:ADDRESS or PROVIDER:SUBJECT
     #[arg(long, conflicts_with = "ids")]
     pub(crate) name: Option<String>,
 }
@@ -136,9 +136,9 @@ pub(crate) struct RevokeToken {
 pub(crate) enum NamespaceVerb {
     /// Set rules of a namespace; omitted rules keep their values
     Set(Box<SetNamespace>),
-    /// List the namespaces that have rules of their own; all others follow `default`, but get none of its users
+    /// List the namespaces that have their own rules; other namespaces inherit the rules of `default`, except its allowed users
     List,
-    /// Delete the rules of namespaces, which then follow `default`; their tasks stay
+    /// Delete the rules of namespaces, so that the rules of `default` apply; the tasks are kept
     #[command(after_help = "Example:\n  schedcli namespace delete shop")]
     Delete {
         /// The namespaces
@@ -156,14 +156,14 @@ pub(crate) enum NamespaceVerb {
 pub(crate) struct SetNamespace {
     /// The namespace
     pub(crate) name: String,
-    /// Kinds of actions; worker is a job in the queue of a program
+    /// Allowed kinds of actions; "worker" means a job that a program takes from a queue
     #[arg(long, value_name = "KIND,…", value_delimiter = ',', value_parser = action_kind_parser())]
     pub(crate) actions: Vec<String>,
-    /// Users that commands may name; any does not include root
+    /// Users that commands may run as; the value "any" does not include root
     #[arg(long, value_name = "USER,…", value_delimiter = ',')]
     pub(crate) users: Vec<String>,
-    /// Addresses that http tasks and webhooks may reach: public, private, none, and ranges, separated by commas; default for private where
-    /// commands are allowed, and public elsewhere
+    /// Addresses that http tasks and webhooks may reach: public, private, none, and ranges, separated by commas; the value "default" means
+    /// private if commands are allowed, and public otherwise
     #[arg(long, value_name = "RANGE,…")]
     pub(crate) http: Option<String>,
     /// Domains to which mails may go
@@ -173,13 +173,13 @@ pub(crate) struct SetNamespace {
     /// ends with a slash
     #[arg(long, value_name = "IMAGE,…", value_delimiter = ',')]
     pub(crate) images: Vec<String>,
-    /// Maximum number of tasks that have not ended, or have a name and are not dequeued; none for no limit
+    /// Maximum number of tasks, or none for no limit; an ended task counts only if it has a name and is not dequeued
     #[arg(long, value_name = "N|none")]
     pub(crate) tasks_max: Option<String>,
-    /// Maximum number of runs that have a slot, or none for no limit; further ones wait
+    /// Maximum number of runs that occupy a worker slot, or none for no limit; further runs wait
     #[arg(long, value_name = "N|none")]
     pub(crate) running_max: Option<String>,
-    /// Channels for the problems of tasks that name none; none to use the cluster's
+    /// Default channels to notify of task problems; the value "none" selects the cluster's channels
     #[arg(long, value_name = "CHANNEL,…", value_delimiter = ',')]
     pub(crate) notify: Vec<String>,
 }
@@ -214,7 +214,7 @@ pub(crate) enum SecretVerb {
 pub(crate) struct SetSecret {
     /// The secret's name
     pub(crate) name: String,
-    /// Hosts to which http tasks may send it, or any [default: as before, or any]
+    /// Hosts to which http tasks may send the secret, or any [default: unchanged; any for a new secret]
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     pub(crate) hosts: Vec<String>,
 }
@@ -224,10 +224,10 @@ pub(crate) struct SetSecret {
     after_help = "Clients and copies of the old key keep working, unless --now is given.\n\nExample:\n  schedcli cluster rotate-key"
 )]
 pub(crate) struct RotateClusterKeyArgs {
-    /// Invalidate all older keys at once, for example when one was stolen: then every client needs the new fingerprint
+    /// Invalidate all older keys at once, for example if a key was stolen; then every client needs the new fingerprint
     #[arg(long)]
     pub(crate) now: bool,
-    /// With --now: also revoke all tokens except your own, because a thief of the key can have created some
+    /// With --now: also revoke all tokens except your own, because whoever stole the key may have created tokens
     #[arg(long, requires = "now")]
     pub(crate) revoke_tokens: bool,
     /// With --now: do not ask for confirmation
@@ -243,7 +243,7 @@ pub(crate) struct RotateClusterKeyArgs {
                   schedcli audit --follow"
 )]
 pub(crate) struct Audit {
-    /// Only lines since this time, or this long ago
+    /// Only lines since this time; a duration means that long ago
     #[arg(long, value_name = "T", default_value = "24h")]
     pub(crate) since: Option<InstantOrAge>,
     #[command(flatten)]

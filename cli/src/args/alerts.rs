@@ -19,7 +19,7 @@ pub(crate) enum ChannelVerb {
         name: String,
         /// An http, https or mailto address, which is kept secret [default: ask, or read standard input]
         address: Option<String>,
-        /// Form of the messages; slack also suits Mattermost [default: the address decides, or else webhook]
+        /// Message format; slack also suits Mattermost [default: detected from the address, or else webhook]
         #[arg(long, value_parser = PossibleValuesParser::new(Format::ALL.map(Format::as_str)))]
         format: Option<String>,
     },

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 pub(crate) enum CalendarVerb {
     /// Create a calendar, or replace all of it
     Set(SetCalendarArgs),
-    /// Create or replace a calendar from an iCalendar file, and keep it up to date if the file has an address
+    /// Create or replace a calendar from an iCalendar file, and keep it up to date if the file comes from a URL
     Import(Import),
     /// Show a calendar
     #[command(after_help = "Example:\n  schedcli calendar get holidays")]
@@ -26,7 +26,7 @@ pub(crate) enum CalendarVerb {
     },
 }
 
-/// Options of every change of a calendar.
+/// Options shared by the verbs that create or replace a calendar.
 #[derive(Args, Debug)]
 pub(crate) struct ChangeOptions {
     /// Zone of days and local times, by its IANA name [default: the imported file's zone, or UTC]
@@ -45,7 +45,7 @@ pub(crate) struct ChangeOptions {
 pub(crate) struct SetCalendarArgs {
     /// The calendar's name
     pub(crate) name: String,
-    /// A whole local day, or the days from one to another, both included; may be repeated
+    /// A whole local day, or an inclusive range of days; may be repeated
     #[arg(long, value_name = "DAY[..DAY]")]
     pub(crate) day: Vec<String>,
     /// An interval from one instant to another, excluding the end; may be repeated
@@ -72,7 +72,7 @@ pub(crate) struct Import {
     /// The iCalendar file, - for standard input
     #[arg(required_unless_present = "url")]
     pub(crate) file: Option<PathBuf>,
-    /// Address of the file: the cluster reads it now and every day. Admins can also name a file that each node has, file:///PATH
+    /// URL of the file, which the cluster reads now and every day. Admins can also give file:///PATH if every node has that file
     #[arg(long, conflicts_with_all = ["file", "from", "until"])]
     pub(crate) url: Option<String>,
     /// Only events with this text in their summary, categories or description; may be repeated
@@ -81,13 +81,13 @@ pub(crate) struct Import {
     /// Ignore events with this text in their summary, categories or description; may be repeated
     #[arg(long, value_name = "TEXT")]
     pub(crate) except: Vec<String>,
-    /// Keep this time open, whatever the file says: days, or an interval; may be repeated
+    /// Let tasks run on these days or in this interval, whatever the file says; may be repeated
     #[arg(long, value_name = "DAY[..DAY]|T/T")]
     pub(crate) open: Vec<String>,
-    /// Close the time outside of the events: for maintenance windows and on-call shifts
+    /// Let tasks run only during the events, such as maintenance windows or on-call shifts
     #[arg(long)]
     pub(crate) invert: bool,
-    /// Refuse the file if anything in it cannot be read
+    /// Reject the file if anything in it cannot be read
     #[arg(long)]
     pub(crate) strict: bool,
     /// Ignore events that end before this instant [default: a year ago]

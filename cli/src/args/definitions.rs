@@ -41,7 +41,7 @@ pub(crate) struct RevisionsArgs {
     /// Print this revision as a document
     #[arg(value_parser = parse_integer::<u64>)]
     pub(crate) revision: Option<u64>,
-    /// Show what has changed from this revision to REVISION, or to the current one
+    /// Show the changes from revision N to REVISION, which defaults to the current revision
     #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]
     pub(crate) diff: Option<u64>,
 }

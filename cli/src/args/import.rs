@@ -1,4 +1,4 @@
-//! `import`: the jobs of other schedulers.
+//! Arguments of `schedcli import`, which imports the jobs of other schedulers.
 
 use crate::flags::parse_key_value;
 use clap::{Args, Subcommand, ValueEnum};
@@ -15,7 +15,7 @@ pub(crate) struct ImportArgs {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ImportVerb {
-    /// Give the jobs that were taken over on this machine back to cron and systemd, and dequeue their tasks
+    /// Undo --take-over on this machine: give the jobs back to cron and systemd, and dequeue their tasks
     Undo,
 }
 
@@ -33,37 +33,37 @@ pub(crate) enum ImportVerb {
 pub(crate) struct Import {
     /// The system that the files come from
     pub(crate) system: SourceSystem,
-    /// Files and folders of that system; - for standard input [default for crontab and systemd: this machine's]
+    /// Files and folders to import; - for standard input [default for crontab and systemd: this machine's]
     #[arg(value_name = "PATH")]
     pub(crate) paths: Vec<PathBuf>,
     /// The cron implementation that reads the crontabs [default: this machine's]
     #[arg(long, value_name = "CRON", value_parser = ["debian", "cronie", "busybox"])]
     pub(crate) from: Option<String>,
-    /// The files are crontabs or units of this user [default: the user that their paths name]
+    /// Treat the files as this user's crontabs or units [default: the user named in their paths]
     #[arg(long, value_name = "NAME", value_parser = parse_user, requires = "paths")]
     pub(crate) user: Option<String>,
-    /// The files are crontabs or units of the system, in which each job names its user
+    /// Treat the files as system-wide crontabs or units, in which each job names its user
     #[arg(long = "system", conflicts_with = "user", requires = "paths")]
     pub(crate) is_of_system: bool,
-    /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
+    /// For kubernetes: run each Job in Kubernetes, or as a container on a worker's machine [default: job]
     #[arg(long = "as", value_name = "WHAT")]
     pub(crate) carrier: Option<KubernetesJobRunMode>,
-    /// Zone of schedules that name none, by its IANA name [default: this machine's; for kubernetes UTC]
+    /// IANA time zone for schedules without a zone [default: this machine's; for kubernetes UTC]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
     /// Only on workers with this label; may be repeated
     #[arg(long, value_name = "K=V", value_parser = parse_key_value)]
     pub(crate) require: Vec<(String, String)>,
-    /// Create the tasks, and update those that exist
+    /// Create the new tasks, and update the existing tasks
     #[arg(long)]
     pub(crate) apply: bool,
-    /// Dequeue the tasks of earlier imports from this system that are no longer in the files; without --apply, list them
+    /// Dequeue tasks imported earlier from this system if their jobs are no longer in the files; without --apply, only list them
     #[arg(long)]
     pub(crate) prune: bool,
-    /// Compare the schedules with the starts in this syslog or output of journalctl; - for standard input
+    /// Compare the schedules with the start times in this syslog or journalctl output; - for standard input
     #[arg(long, value_name = "LOG", conflicts_with_all = ["apply", "prune", "take_over"])]
     pub(crate) compare: Option<PathBuf>,
-    /// Create the tasks for this machine and switch their originals off, so that no start is lost or doubled
+    /// Create the tasks for this machine and disable the original jobs, without losing or duplicating a run
     #[arg(long, conflicts_with_all = ["prune", "user", "is_of_system"])]
     pub(crate) take_over: bool,
 }

@@ -7,7 +7,7 @@ use sched_document::request;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  schedcli list backup\n  schedcli list --failing --label team=billing")]
 pub(crate) struct ListTasksArgs {
-    /// Only in this state, as the column STATE shows it; may be repeated
+    /// Only tasks in this state, as the column STATE shows it; may be repeated
     #[arg(long, value_name = "S", ignore_case = true)]
     pub(crate) state: Vec<TaskStateArg>,
     #[command(flatten)]
@@ -16,7 +16,7 @@ pub(crate) struct ListTasksArgs {
     pub(crate) page: Paging,
 }
 
-/// Values of the column STATE in a list. The aliases are words that people try.
+/// Values of the STATE column in the task list. The aliases are synonyms that users are likely to type.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 #[value(rename_all = "UPPER")]
 pub(crate) enum TaskStateArg {
@@ -25,11 +25,11 @@ pub(crate) enum TaskStateArg {
     /// Waits for its time, for another task, or to be triggered
     #[value(aliases = ["SCHEDULED", "PENDING"])]
     Queued,
-    /// A worker has one of its runs
+    /// One of the task's runs is on a worker
     Running,
-    /// It is due, and no worker has taken its run yet
+    /// The task is due, but no worker has taken its run yet
     Waiting,
-    /// In any state, and paused
+    /// Paused, regardless of the task's other state
     Paused,
     /// Ran once, without success
     Failed,

@@ -1,4 +1,4 @@
-//! Arguments of the verbs on the cluster's members, backups and keys.
+//! Arguments for the verbs that manage the cluster's members, backups and keys.
 
 use super::access::RotateClusterKeyArgs;
 use clap::{Args, Subcommand};
@@ -19,7 +19,7 @@ pub(crate) enum ClusterVerb {
     Nodes,
     /// Make a node a voter, after waiting for it to catch up. A cluster has at most five voters; use three or five
     Promote(NodeId),
-    /// Make a voter a learner
+    /// Turn a voter into a learner, which does not vote
     Demote(NodeId),
     /// Remove a node permanently: it cannot rejoin with its data folder
     Remove(NodeId),
@@ -34,7 +34,7 @@ pub(crate) enum ClusterVerb {
     HandOver,
     /// Copy the state to a file, from which `schednode restore` makes a new cluster
     Backup(Backup),
-    /// Use the features of a new release now, instead of a day after the last node runs it. Then no node can go back to the old one
+    /// Enable the features of a new release now, instead of a day after the last node is upgraded. Nodes cannot be downgraded afterwards
     Upgrade,
     /// Show the fingerprints of the valid cluster keys, and the progress of a rotation
     Keys,
@@ -49,10 +49,10 @@ pub(crate) enum ClusterVerb {
 pub(crate) struct Backup {
     /// The new file, or `-` for standard output
     pub(crate) file: PathBuf,
-    /// Encrypt the cluster key with the passphrase in this file. Otherwise, every reader of the backup is an admin
+    /// Encrypt the cluster key with the passphrase in this file. Otherwise, anyone who reads the backup gains admin access
     #[arg(long, value_name = "FILE")]
     pub(crate) passphrase_file: Option<PathBuf>,
-    /// Leave the cluster key out. The restored cluster then needs its secrets again
+    /// Leave the cluster key out. After a restore, you must set all secrets again
     #[arg(long, conflicts_with = "passphrase_file")]
     pub(crate) without_key: bool,
 }

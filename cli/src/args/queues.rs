@@ -1,4 +1,4 @@
-//! Arguments of the verbs on queues.
+//! Arguments for the verbs that manage queues.
 
 use clap::Subcommand;
 

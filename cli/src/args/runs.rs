@@ -19,7 +19,7 @@ pub(crate) struct RunNow {
     /// Wait until the run has ended; exit with 1 when it failed
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Makes it safe to repeat this command for 24 hours: the same id gets the first answer
+    /// Makes this command safe to repeat for 24 hours: a repeat with the same id gets the original reply
     #[arg(long, value_name = "ID")]
     pub(crate) request_id: Option<String>,
 }
@@ -59,7 +59,7 @@ pub(crate) struct LedgerArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct RunIdsArgs {
-    /// The runs, TASK:NUMBER; a task stands for its newest run in a suitable state
+    /// The runs, as TASK:NUMBER; giving only a task selects its newest run in a suitable state
     #[arg(value_name = "RUN|ID|NAME", required = true)]
     pub(crate) runs: Vec<String>,
 }
@@ -69,7 +69,7 @@ pub(crate) struct RunIdsArgs {
 pub(crate) struct Cancel {
     #[command(flatten)]
     pub(crate) runs: RunIdsArgs,
-    /// Cancel all runs of these tasks that have not ended, not only the newest; the tasks stay scheduled
+    /// Cancel every unfinished run of these tasks, not only the newest run; the tasks stay scheduled
     #[arg(long)]
     pub(crate) all: bool,
     /// With --all: only the runs of backfills
@@ -108,10 +108,10 @@ pub(crate) struct ListRuns {
                   attempt, its beginning and its end, and 1 GiB or 7 days in total.\n\nExample:\n  schedcli logs 42:3 -f"
 )]
 pub(crate) struct Logs {
-    /// The run as TASK:NUMBER; a task stands for its newest run
+    /// The run, as TASK:NUMBER; giving only a task selects its newest run
     #[arg(value_name = "RUN|ID|NAME")]
     pub(crate) run: String,
-    /// Of a task with --each-worker: the worker whose output to print
+    /// For a task with --each-worker: print the output from this worker
     #[arg(long, value_name = "NAME")]
     pub(crate) worker: Option<String>,
     /// Keep printing output until the run has ended

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum SsoVerb {
-    /// Add or change a provider of OpenID Connect, and print the redirect address to register there
+    /// Add or change an OpenID Connect provider, and print the redirect URL to register with it
     Set(SetProvider),
-    /// Give a role to the people who have some claims
+    /// Give a role to the people whose ID token has the given claims
     Allow(AllowPeople),
-    /// Remove the rules with exactly these claims, and end the logins that they gave
+    /// Remove the rules with exactly these claims, and end the logins that these rules allowed
     #[command(after_help = "Example:\n  schedcli sso disallow company groups=ops")]
     Disallow(People),
     /// List the providers and their rules
@@ -30,19 +30,19 @@ pub(crate) enum SsoVerb {
 pub(crate) struct SetProvider {
     /// Name of the provider, which the login page shows
     pub(crate) name: String,
-    /// The provider's address, exactly as it names itself
+    /// The provider's issuer URL, exactly as the provider reports it
     #[arg(long, value_name = "URL")]
     pub(crate) issuer: String,
-    /// The cluster's id at the provider
+    /// The client id under which the provider knows the cluster
     #[arg(long, value_name = "ID")]
     pub(crate) client_id: String,
-    /// File with the client secret [default: the stored one of this issuer and client, or none]
+    /// File with the client secret [default: keep any stored secret if issuer and client are unchanged]
     #[arg(long, value_name = "FILE")]
     pub(crate) client_secret_file: Option<PathBuf>,
-    /// Scopes to ask for, beside openid and those of email, profile and groups that the provider offers
+    /// Extra scopes to request; openid is always requested, as are email, profile and groups if offered
     #[arg(long, value_name = "SCOPE,…", value_delimiter = ',')]
     pub(crate) scopes: Vec<String>,
-    /// Accept the claim email without email_verified; only if people cannot choose their address
+    /// Accept the email claim without email_verified; safe only if people cannot choose their address
     #[arg(long)]
     pub(crate) trust_email: bool,
 }
@@ -52,7 +52,7 @@ pub(crate) struct People {
     /// The provider
     #[arg(value_name = "NAME")]
     pub(crate) provider: String,
-    /// Claims that must all match; a list must contain the value, and dots reach nested claims
+    /// Claims that must all match; a claim that is a list must contain the value; use dots for nested claims
     #[arg(value_name = "CLAIM=VALUE", required = true, value_parser = parse_key_value)]
     pub(crate) claims: Vec<(String, String)>,
 }

@@ -1,4 +1,4 @@
-//! Verbs on channels and problems.
+//! Verbs that manage alert channels and dismiss problems.
 
 use super::CommandContext;
 use crate::args::alerts::ChannelVerb;

@@ -1,5 +1,5 @@
-//! `enqueue -f`: submits the tasks of a file in batches. A task whose name is taken is sent again with `Apply`, which updates it if it
-//! differs.
+//! `enqueue -f`: submits the tasks of a file in batches. If a task's name is already taken, the task is sent again with `Apply`, which
+//! updates the existing task if the definitions differ.
 
 use super::export::is_unique;
 use super::order::{prerequisites, sort_upstream_first};
@@ -21,27 +21,29 @@ use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Largest file, in bytes: hundreds of thousands of tasks.
+/// Maximum size of a task file, in bytes. This is enough for hundreds of thousands of tasks.
 const FILE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Minimum number of tasks for which a progress bar is shown.
 const PROGRESS_BAR_TASKS_MIN: usize = 100;
-/// Maximum number of rejections that are shown one by one; the rest is counted.
+/// Maximum number of rejections to print individually. Further rejections are only counted.
 const REJECTIONS_PRINTED_MAX: usize = 20;
-/// Maximum number of concurrent calls of `Apply`. They share log entries.
+/// Maximum number of concurrent `Apply` calls. The leader can batch concurrent calls into one Raft log entry.
 const CONCURRENT_APPLIES_MAX: usize = 32;
-/// Maximum number of tasks with calendars or needs that are read back after they are enqueued. Each costs a call.
+/// Maximum number of tasks to fetch again after they are enqueued, at one call per task. Only tasks with calendars or `needs` (dependencies
+/// on other tasks) are fetched.
 const CALENDAR_LOOKUPS_MAX: usize = 100;
-/// Number of tasks in a file for which the node computes warnings, which is slow. The remaining tasks are enqueued at full speed.
+/// The node computes warnings for at most this many tasks of a file, because computing them is slow. The remaining tasks are enqueued
+/// without warnings.
 const ADVISED_TASKS_MAX: usize = 1000;
 
-/// Options for applying a file, apart from creating and updating its tasks.
+/// Options for applying a task file: dry run, pruning and waiting.
 #[derive(Default)]
 pub(super) struct ApplyOptions {
     pub(super) dry_run: bool,
     pub(super) prune: Option<PruneSelector>,
-    /// Names that are not pruned, although the file has no task for them.
+    /// Names of tasks that `--prune` must keep, even though they are missing from the file.
     pub(super) spared: BTreeSet<String>,
-    /// Prefixes of further names that are not pruned.
+    /// `--prune` also keeps the tasks whose names begin with one of these prefixes.
     pub(super) spared_prefixes: BTreeSet<String>,
     pub(super) wait: bool,
 }
@@ -53,7 +55,7 @@ pub(super) async fn apply(cluster: &CommandContext, file: &Path, args: &Enqueue)
     apply_text(cluster, file, name, &text, &changes).await
 }
 
-/// Applies task documents; `name` is their name in messages.
+/// Creates or updates the tasks that `text` describes. `name` identifies the source of the text in messages.
 pub(super) async fn apply_text(
     cluster: &CommandContext,
     file: &Path,
@@ -82,7 +84,8 @@ pub(super) async fn apply_text(
         }
     }
     if !args.dry_run {
-        // Dequeue the newest first, so that no warning names a downstream task that is pruned too.
+        // Dequeue the newest tasks first, so that downstream tasks go before their upstream tasks. This avoids warnings about downstream
+        // tasks that are being pruned anyway.
         for handle in pruned.iter().rev() {
             let reply = cluster.client.dequeue(&TaskRef::Id(TaskId(handle.id)), false).await?;
             tasks::warn_about_orphans(&reply);
@@ -104,7 +107,7 @@ pub(super) async fn apply_text(
     rejections.outcome()
 }
 
-/// Sends the tasks, and prints the result of each.
+/// Submits the tasks, prints the rejections, and returns the results for the accepted tasks.
 async fn submit(
     cluster: &CommandContext,
     submissions: &[Submission],
@@ -132,7 +135,7 @@ async fn submit(
         };
         match reply {
             Ok(task) => accepted.push((submission, task)),
-            // The rest of the file would fail the same way, each task after its own deadline.
+            // Stop if the cluster is unreachable, because each remaining task would wait for its own deadline and then fail the same way.
             Err(error) if error.is_unreachable() => {
                 progress.finish_and_clear();
                 let done =
@@ -150,7 +153,8 @@ async fn submit(
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
 }
 
-/// Reads the changed tasks with calendars or needs again, to show when they really run next, and what they wait for.
+/// Fetches the created or updated tasks that have calendars or `needs` (dependencies on other tasks). The output can then show when these
+/// tasks really run next, and what they wait for.
 async fn add_next_occurrences(cluster: &CommandContext, accepted: &mut [(&Submission, AppliedTaskView)]) {
     let has_more = |spec: &TaskSpec| !spec.bounds.calendars.is_empty() || spec.policy.get("needs").is_some();
     let with_calendars =
@@ -166,8 +170,9 @@ async fn add_next_occurrences(cluster: &CommandContext, accepted: &mut [(&Submis
     }
 }
 
-/// Returns the named tasks that the file does not have, in the namespaces of its tasks. A file for one namespace must not empty another.
-/// Ended tasks are among them: they keep their name and their quota until they are dequeued.
+/// Returns the named tasks that exist in the cluster but not in the file. It searches only the namespaces that the file uses, so that a
+/// file for one namespace cannot empty another namespace. The result includes ended tasks, because they keep their name and count towards
+/// the quota until they are dequeued.
 async fn find_tasks_to_prune(
     cluster: &CommandContext,
     prune: &PruneSelector,
@@ -257,7 +262,7 @@ fn progress_bar(tasks: usize) -> ProgressBar {
     if tasks < PROGRESS_BAR_TASKS_MIN {
         return ProgressBar::hidden();
     }
-    // Draws on standard error, and only when that is a terminal.
+    // The bar is drawn on standard error, and only if standard error is a terminal.
     let bar = ProgressBar::new(tasks as u64);
     match ProgressStyle::with_template("{pos}/{len} tasks {wide_bar} {per_sec}, {eta} left") {
         Ok(style) => bar.with_style(style),
@@ -265,8 +270,8 @@ fn progress_bar(tasks: usize) -> ProgressBar {
     }
 }
 
-/// Retries a rejected submission with `Apply` if a task with its name may exist. That includes an invalid submission, because the start
-/// time of an existing task may have passed.
+/// If a submission was rejected and a task with the same name may already exist, sends it again as an `Apply` call. A submission that was
+/// rejected as invalid is retried too, because it may describe an existing task whose start time has already passed.
 async fn apply_task_if_name_may_be_taken(
     cluster: &CommandContext,
     submission: &Submission,
@@ -310,7 +315,7 @@ async fn dry_run(
     Ok(applied)
 }
 
-/// Shows the reply to a dry run, with a note if the task would run at once.
+/// Converts the reply to a dry run into a result row. Adds a note if the task would run at once.
 pub(super) fn dry_run_result(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedTaskView {
     let is_scheduled =
         reply.result() == v1::ApplyResult::Created || reply.changed.iter().any(|part| part == "schedule");
@@ -339,13 +344,13 @@ fn created_result(accepted: v1::TaskReply, submission: &Submission) -> AppliedTa
 /// Prints rejections as they arrive, up to a limit.
 struct RejectionPrinter {
     name: String,
-    /// The number of each task in the file.
+    /// For each submitted task, its position in the file, counted from 1.
     numbers: Vec<usize>,
     told: usize,
 }
 
 impl RejectionPrinter {
-    /// Prints why a task was rejected; `index` is its place among those that were sent.
+    /// Prints why a task was rejected. `index` is the task's position in the order of submission.
     fn report(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;
         if self.told <= REJECTIONS_PRINTED_MAX {

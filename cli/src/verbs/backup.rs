@@ -1,4 +1,4 @@
-//! `cluster backup`: the state of the cluster in a file.
+//! `cluster backup`: writes the state of the cluster to a file.
 
 use super::CommandContext;
 use crate::args::Backup;
@@ -14,10 +14,10 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
-/// Longest passphrase.
+/// Maximum length of a passphrase, in bytes.
 const PASSPHRASE_BYTES_MAX: usize = 4096;
-/// Bytes written between two syncs. If the file is on the disk of a node, a single sync at the end would stop the node's log until all of
-/// it is written.
+/// Number of bytes to write between two syncs. The backup may be on the same disk as a node's log. One large sync at the end would then
+/// stall the log until the whole backup is on disk.
 const BYTES_BETWEEN_SYNCS: usize = 1 << 20;
 
 /// Summary of a written backup.
@@ -39,7 +39,7 @@ pub(super) async fn back_up(cluster: &CommandContext, args: &Backup) -> Result<(
     }
     let mut file = AtomicFile::create(&args.file)?;
     let end = tokio::select! {
-        // Dropping the file deletes it.
+        // An early return drops `file`, which deletes the incomplete backup.
         copied = stream_backup(cluster, request, |bytes| file.write(bytes)) => copied?,
         _ = tokio::signal::ctrl_c() => return Err(CliError::Failed("interrupted, no backup was written".to_owned())),
     };
@@ -66,7 +66,7 @@ fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
     }
 }
 
-/// Copies the backup until it is complete.
+/// Requests a backup, and passes each chunk to `write` until the backup is complete.
 async fn stream_backup(
     cluster: &CommandContext,
     request: BackupRequest,

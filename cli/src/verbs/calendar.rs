@@ -1,4 +1,4 @@
-//! Verbs on calendars.
+//! Verbs that manage calendars.
 
 use super::{CommandContext, find_zone, parse_instant_flag};
 use crate::args::calendar::{CalendarVerb, Import, SetCalendarArgs};
@@ -13,7 +13,7 @@ use sched_core::task::validate;
 use sched_document::{parse_day_range, parse_interval};
 use sched_import::calendar::{self, EventEffect, SkippedEntry};
 
-/// Maximum number of entries that are named when a file is not read completely.
+/// Maximum number of skipped iCalendar entries to print individually.
 const SKIPPED_ENTRIES_PRINTED_MAX: usize = 20;
 
 pub(super) async fn run_calendar_command(cluster: &CommandContext, verb: &CalendarVerb) -> Result<(), CliError> {
@@ -101,7 +101,7 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     Ok(())
 }
 
-/// Lets the cluster read a file from a URL, now and every day.
+/// Saves a calendar whose iCalendar file the cluster fetches from a URL, first immediately and then daily.
 async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let source = CalendarSource {
         url: args.url.clone().unwrap_or_default(),
@@ -112,7 +112,7 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
         invert: args.invert,
         strict: args.strict,
     };
-    // The error begins with the name of a field, which is also the name of its flag.
+    // The error begins with a field name, so prefixing `--` turns that name into the matching flag.
     validate::validate_calendar_source(&source).map_err(|reject| CliError::Usage(format!("--{reject}")))?;
     let spec = CalendarSpec {
         source: Some(Box::new(source)),
@@ -128,7 +128,7 @@ fn parse_open_times(texts: &[String], zone_name: &str, zones: &SystemZones) -> R
     sched_document::parse_open_times(texts, zone_name, zones).map_err(CliError::usage_of("--open"))
 }
 
-/// Lists the entries that were not read, or rejects the file because of them.
+/// Prints the iCalendar entries that were skipped. If `is_strict` is set, any skipped entry makes the import fail.
 fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Result<(), CliError> {
     for one in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
         output::print_message(&format!("schedcli: left out: {file}, {one}"));

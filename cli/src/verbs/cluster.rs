@@ -1,4 +1,4 @@
-//! Verbs on the scheduler as a whole.
+//! Verbs that act on the scheduler as a whole.
 
 use super::{CommandContext, confirm, fetch_list, require_terminal};
 use crate::args::Paging;

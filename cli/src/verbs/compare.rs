@@ -1,4 +1,4 @@
-//! `import --compare`: the imported schedules against the starts in a log.
+//! `import --compare`: compares the imported schedules with the job start times that cron or systemd has logged.
 
 use super::import;
 use crate::args::{GlobalOptions, Import, SourceSystem};
@@ -11,10 +11,10 @@ use sched_import::{Comparison, Context, JobComparison, LogComparer};
 use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 
-/// Longest line that is read. An entry of the journal has about a kilobyte.
+/// Maximum length of a log line, in bytes. A systemd journal entry has about one kilobyte.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Prints how the starts in a log differ from those that the tasks would have made.
+/// Prints how the job start times in a log differ from the times at which the imported tasks would have started.
 pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Usage(format!("--compare: {}: {problem}", log.display()));
     let system = match args.system {
@@ -33,7 +33,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
     let zones = SystemZones::open();
     let context = Context { zones: &zones, zone: &zone, now: now() };
-    // An unknown host name is no error: it is needed only if the log has several hosts.
+    // Ignore a failure to get the host name, because the name is needed only if the log covers several hosts.
     let host = machine::host_name(args).unwrap_or_default();
     let mut comparer = LogComparer::new(&jobs, &host, &context);
     read_log(reader, &mut comparer).map_err(|error| failed(error.to_string()))?;
@@ -98,7 +98,7 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
     text
 }
 
-/// Writes `1 start` and `2,866 starts`.
+/// Formats a count with its noun, for example `1 start` or `2,866 starts`.
 fn count_of(count: usize, noun: &str) -> String {
     format!("{} {noun}{}", group_digits(count), if count == 1 { "" } else { "s" })
 }

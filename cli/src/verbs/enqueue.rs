@@ -1,4 +1,4 @@
-//! `enqueue`: one task from flags, or the tasks of a file.
+//! `enqueue`: submits one task that the flags describe, or all tasks in a file.
 
 use super::{CommandContext, apply, current_folder, document_context, runs, to_submission, warnings};
 use crate::args::Enqueue;
@@ -49,7 +49,7 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     Ok(())
 }
 
-/// Prints what would become of the task that flags describe.
+/// Prints what would happen if the task were submitted, without submitting it.
 async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<(), CliError> {
     let request = v1::ApplyRequest { dry_run: true, generation: Some(0), ..submission.to_apply_request() };
     let applied = match cluster.client.call(request).await {
@@ -81,7 +81,7 @@ fn report_due_time(spec: &TaskSpec, document: &Document, handle: &v1::TaskReply)
     }
 }
 
-/// Adds advice to the error about a name that is taken.
+/// If `error` says that the task's name is already taken, replaces its message with advice on what to do.
 async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
@@ -96,7 +96,7 @@ async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> 
     ClientError::Refused(failure).into()
 }
 
-/// Returns advice about the task that has the name.
+/// Returns a message that says that `task` already has the requested name, and what the user can do about it.
 fn name_taken_message(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
     let (id, name, state) = (task.id, name.unwrap_or_default(), State(task.state()).to_string());

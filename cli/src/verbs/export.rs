@@ -1,4 +1,4 @@
-//! `export`: tasks as the documents that `enqueue -f` takes.
+//! `export`: prints tasks as documents that `enqueue -f` accepts.
 
 use super::CommandContext;
 use super::order::{prerequisites, sort_upstream_first};
@@ -52,7 +52,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     }
     warn_about_other_clusters(&exported, &specs);
     let references: Vec<&TaskSpec> = specs.iter().collect();
-    // Updates can leave tasks that depend on each other in a cycle. No valid order exists then, so the current one is kept.
+    // Updates can leave tasks that depend on each other in a cycle. No valid order exists then, so the tasks stay in their current order.
     let order = sort_upstream_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
     let documents: Vec<Document> = order.into_iter().map(|place| Document::from_spec(&specs[place])).collect();
     let format = match cluster.global.output {
@@ -63,7 +63,8 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     if is_complete { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
 }
 
-/// Warns of tasks that another cluster would run again or reject. Their documents stay exact, so that this cluster finds them unchanged.
+/// Warns about exported tasks that would run again, or be rejected, if they were applied to another cluster. The export does not adjust
+/// these tasks, because applying the exported documents to this cluster must change nothing.
 fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
     let names: BTreeSet<_> = specs.iter().map(|spec| (&spec.namespace, spec.name.as_ref())).collect();
     for (task, spec) in tasks.iter().zip(specs) {
@@ -89,7 +90,7 @@ fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
     }
 }
 
-/// Reads all tasks with these labels that have not ended, by id.
+/// Fetches all tasks that have these labels and have not ended, sorted by id.
 pub(super) async fn fetch_active_tasks(
     cluster: &CommandContext,
     labels: &[(String, String)],
@@ -103,7 +104,7 @@ pub(super) async fn fetch_active_tasks(
     cluster.client.list_all(request).await
 }
 
-/// Reads tasks by id or name, each once.
+/// Fetches tasks by id or name, and drops duplicates.
 async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
     let mut tasks: Vec<v1::Task> = Vec::with_capacity(words.len());
     for word in words {
@@ -115,8 +116,8 @@ async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v
     Ok(tasks)
 }
 
-/// Replaces the ids of upstream tasks by their names, because another cluster assigns other ids. Fails with [`ClientError::Invalid`] if a
-/// task cannot be named.
+/// Replaces the ids of upstream tasks by their names, because another cluster assigns other ids. Fails with [`ClientError::Invalid`] if an
+/// upstream task no longer exists, has no name, or is in another namespace.
 async fn replace_upstream_ids_with_names(
     cluster: &CommandContext,
     mut spec: TaskSpec,
@@ -156,7 +157,7 @@ async fn replace_upstream_ids_with_names(
     Ok(spec)
 }
 
-/// Whether a task has the policy `if_exists`, which no file can create.
+/// Whether a task has the policy `if_exists`. Such a task cannot be created from a task file.
 pub(super) fn is_unique(task: &v1::Task) -> bool {
     decode_task_spec(task).is_some_and(|spec| spec.is_unique())
 }

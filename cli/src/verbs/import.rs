@@ -1,4 +1,4 @@
-//! `import`: the jobs of other schedulers as tasks.
+//! `import`: converts the jobs of other schedulers to tasks.
 
 use super::access::tokens::shell_quote;
 use super::{CommandContext, apply, document_context, find_zone};
@@ -17,10 +17,11 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// Widest schedule in the table; longer ones are repeated below it.
+/// Maximum width of a schedule description in the table. A longer description is repeated in full below the table.
 const SCHEDULE_CHARS_MAX: usize = 60;
 
-/// Differences that all jobs of a system have. `tests/import/` checks that there are no others.
+/// For each source system, a text that describes how all its jobs behave differently after the import. `tests/import/` checks that there
+/// are no further differences.
 const COMMON_DIFFERENCES: [(&str, &str); 2] = [
     (
         "crontab",
@@ -34,7 +35,7 @@ const COMMON_DIFFERENCES: [(&str, &str); 2] = [
     ),
 ];
 
-/// Shows the plan, or writes the tasks as documents.
+/// Prints what an import would do. If the output format is JSON or YAML, prints the task documents instead.
 pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), CliError> {
     let jobs = read_jobs(args)?;
     warn_of_differences(global, &jobs);
@@ -75,7 +76,8 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     let text = serde_json::to_string(&documents).map_err(CliError::usage)?;
     let changes = apply::ApplyOptions {
         dry_run: !args.apply,
-        // Jobs without a task are not pruned, because people suspend a job in the old system once it runs here.
+        // If a job exists but was skipped in this import, do not prune the task that an earlier import created for it. People often suspend
+        // a job in the old system once it runs in this scheduler.
         spared: without_task.map(|job| job.name.clone()).collect(),
         spared_prefixes: invalid
             .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
@@ -86,10 +88,11 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
 }
 
-/// Returns the user whose personal crontab has the job. A mistake in such a file must not stop the import for other users.
+/// If the job comes from a personal crontab, returns the user who owns that crontab. Callers use this so that a mistake in one user's
+/// crontab does not stop the import for other users.
 fn spool_user(job: &Job) -> Option<&str> {
     match CrontabPlace::of(&job.source) {
-        // The source may end with the number of a line.
+        // Strip the `:LINE` suffix that `job.source` may have.
         CrontabPlace::Spool(name) => name.split(':').next(),
         _ => None,
     }
@@ -103,7 +106,7 @@ fn warn_of_differences(global: &GlobalOptions, jobs: &[Job]) {
     }
 }
 
-/// Returns advice about the users that the commands name. A new cluster allows none.
+/// Returns advice on how to allow the users that the imported commands run as. By default, a new cluster allows no users.
 fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
     let documents = to_documents(jobs);
     let users: BTreeSet<&str> = documents.iter().filter_map(|task| task.text(name::ACTION_USER)).collect();
@@ -174,7 +177,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         return Err(CliError::Usage(what));
     }
     let required: Vec<String> = args.require.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    // A label that is given replaces the one that the job asks for.
+    // A label from `--require` replaces the job's own required label with the same key.
     let is_given = |label: &str| args.require.iter().any(|(key, _)| label.split('=').next() == Some(key.as_str()));
     for task in jobs.iter_mut().filter_map(|job| job.task.as_mut()) {
         let kept = task.policy.pairs().filter(|(name, text)| *name != "require" || !is_given(text));
@@ -208,7 +211,8 @@ fn detect_cron_dialect() -> Result<Dialect, CliError> {
     Err(CliError::usage(what))
 }
 
-/// Returns the zone of `TZ`, or else of this machine. It never guesses, because jobs would start hours off.
+/// Returns the name of the time zone in the `TZ` variable, or else this machine's time zone. Fails if the zone has no known name, because a
+/// wrong guess would shift the jobs by hours.
 pub(super) fn system_zone_name() -> Result<String, CliError> {
     let is_set = std::env::var_os("TZ").is_some() || Path::new("/etc/localtime").exists();
     match jiff::tz::TimeZone::system().iana_name() {
@@ -220,8 +224,8 @@ pub(super) fn system_zone_name() -> Result<String, CliError> {
     }
 }
 
-/// Returns the time zone of this machine's cron and systemd. Fails if `TZ` names another zone: the daemons do not see that variable, but
-/// `sudo` passes it on to this command.
+/// Returns the time zone that cron and systemd use on this machine. Fails if `TZ` names a different zone. That can happen because `sudo`
+/// passes `TZ` on to this command, while cron and systemd never see it.
 fn daemon_zone_name() -> Result<String, CliError> {
     let zone = system_zone_name()?;
     let localtime = crate::machine::resolve("etc/localtime");
@@ -236,7 +240,7 @@ fn daemon_zone_name() -> Result<String, CliError> {
     Ok(zone)
 }
 
-/// Writes the plan for people.
+/// Formats the import plan as human-readable text.
 pub(super) fn format_plan(jobs: &[Job]) -> String {
     let mut table = Table::new(&["TASK", "SCHEDULE", "NEXT THERE", "NEXT HERE"]);
     let (mut details, mut names) = (String::new(), BTreeSet::new());
@@ -285,11 +289,11 @@ fn to_one_line(text: &str) -> String {
     text.replace('\n', "\\n")
 }
 
-/// Writes instants in a time zone; only the first one has the year.
+/// Formats a list of instants in a time zone. Only the first instant includes the year.
 fn format_times(times: &[Timestamp], zone: &str) -> String {
     let clock = |at: &Timestamp| {
         let text = format_in_zone(*at, zone);
-        // Without the weekday and the zone.
+        // Keep date and time, and drop the weekday and the zone.
         text.split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ")
     };
     let texts: Vec<String> = times.iter().map(clock).collect();

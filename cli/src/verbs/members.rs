@@ -1,4 +1,4 @@
-//! The verbs below `cluster`, and changes of the membership.
+//! The subcommands of `schedcli cluster`, including membership changes.
 
 use super::access::trust;
 use super::{CommandContext, backup};
@@ -56,7 +56,7 @@ pub(super) async fn run_cluster_command(
 
 async fn upgrade(cluster: &CommandContext, timeout: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
-    // The leader asks the nodes for their releases once a second, so it may not know the release of a node that was just restarted.
+    // Retry, because the leader may not yet know which release a freshly restarted node runs. It asks the nodes only once a second.
     let reply = retry_while_not_ready("for the nodes", timeout, || client.call(v1::UpgradeRequest::default())).await?;
     let level = reply.level;
     cluster.print(&BTreeMap::from([("level", level)]), |_| {
@@ -68,8 +68,8 @@ async fn upgrade(cluster: &CommandContext, timeout: Duration) -> Result<(), CliE
     })
 }
 
-/// Finds a node by its number, name or address, and waits up to `timeout` for one that was just started. A mistyped name looks the same,
-/// so a message is printed at once.
+/// Finds a node by its number, name or address. If the node is unknown, waits up to `timeout` for it to join. Prints a message as soon as
+/// the wait begins, in case the user has mistyped the name.
 async fn wait_for_node(cluster: &CommandContext, word: &str, timeout: Duration) -> Result<u64, CliError> {
     if let Ok(node) = word.parse() {
         return Ok(node);
@@ -111,7 +111,8 @@ async fn find_leader(client: &Client) -> Result<u64, ClientError> {
     })
 }
 
-/// Repeats a call for up to `timeout` while there is no leader, a member is behind, or the leader has not heard from it.
+/// Repeats a call for up to `timeout` while the cluster is not ready. That is the case if there is no leader, if a member lags behind, or
+/// if the leader has not heard from a member.
 async fn retry_while_not_ready<T, F: Future<Output = Result<T, ClientError>>>(
     what: &str,
     timeout: Duration,

@@ -1,4 +1,5 @@
-//! `next`: when a schedule occurs. Works here, without a cluster, with this machine's zone data.
+//! `next`: prints the next occurrences of a schedule. They are computed locally, with this machine's time zone data. A cluster is needed
+//! only to fetch calendars.
 
 use super::{CommandContext, document_context, find_zone, parse_instant_flag};
 use crate::args::{Format, NextOccurrencesArgs};
@@ -80,7 +81,7 @@ pub(super) fn print_next_occurrences(
     }
 }
 
-/// Writes instants in a time zone, one in each line; for a wide table in UTC.
+/// Formats instants, one per line, in the time zone `zone`. The wide format uses UTC instead.
 fn format_occurrences(times: &[Instant], format: Format, zone: &str) -> String {
     let line = |time: &Instant| match format {
         Format::Wide => format!("{time}\n"),
@@ -110,16 +111,16 @@ fn format_explanation(explained: &ScheduleExplanation, format: Format, zone: &st
 struct ExpressionExplanation {
     /// Meaning of the expression.
     meaning: String,
-    /// The equivalent schedule of a task.
+    /// The expression, translated into this scheduler's schedule syntax.
     schedule: String,
-    /// The next runs in the source system.
+    /// The next run times in the scheduler that the expression was written for.
     there: Vec<Instant>,
-    /// The next runs after an import.
+    /// The next run times in this scheduler, if the expression is imported.
     here: Vec<Instant>,
     differences: Vec<String>,
 }
 
-/// Explains one expression of another system.
+/// Explains a schedule expression that is written for another scheduler.
 fn explain_expression(format: Format, from: &str, args: &NextOccurrencesArgs) -> Result<(), CliError> {
     let zones = SystemZones::open();
     let tz = args.schedule.0.text(name::SCHEDULE_TZ);

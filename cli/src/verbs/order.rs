@@ -5,7 +5,7 @@ use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
 use std::collections::BTreeMap;
 
-/// Returns the upstream tasks of a task: those in `after`, `after_each` or `needs`.
+/// Returns the upstream tasks that `spec` names in `after`, `after_each` or `needs`.
 pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
     if let Schedule::After { parents, .. } = &spec.schedule {
         return parents.clone();
@@ -14,10 +14,10 @@ pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
     needs.map(|(_, name)| TaskRef::parse(name, &spec.namespace)).collect()
 }
 
-/// Returns the indexes of the tasks, ordered so that each task comes after its upstream tasks in the list. Otherwise the order is kept.
+/// Returns the indexes of the tasks, sorted so that each task comes after its upstream tasks. Apart from that, the tasks keep their order.
 ///
 /// # Errors
-/// Returns the indexes of tasks that depend on each other in a cycle.
+/// Fails if tasks depend on each other in a cycle. The error holds the indexes of those tasks.
 pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize>> {
     let named = specs.iter().enumerate().filter_map(|(place, spec)| {
         let name = spec.name.as_deref()?;
@@ -34,7 +34,8 @@ pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec
     };
     let mut order = Vec::with_capacity(specs.len());
     let (mut is_done, mut is_on_path) = (vec![false; specs.len()], vec![false; specs.len()]);
-    // The stack of a depth-first search: each task with its unvisited upstream tasks. Recursion could overflow on a long chain.
+    // Explicit stack for a depth-first search, because recursion could overflow on a long chain. Each entry holds a task and its unvisited
+    // upstream tasks.
     let mut path: Vec<(usize, Vec<usize>)> = Vec::new();
     for (start, _) in specs.iter().enumerate() {
         if !is_done[start] {

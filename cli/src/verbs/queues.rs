@@ -1,4 +1,4 @@
-//! Verbs on queues.
+//! Verbs that list queues, and retry or dismiss their failed jobs.
 
 use super::CommandContext;
 use crate::args::queues::QueuesVerb;

@@ -34,7 +34,7 @@ pub(super) async fn fetch_revisions(cluster: &CommandContext, task: &TaskRef) ->
     Ok(cluster.client.call(v1::ListRevisionsRequest { task }).await?.revisions)
 }
 
-/// Returns the definition with a number.
+/// Returns the task definition that has the given revision number.
 pub(super) fn find_revision(revisions: &[v1::Revision], number: u64) -> Result<TaskSpec, CliError> {
     let Some(found) = revisions.iter().find(|revision| revision.number == number) else {
         let [oldest, newest] = [revisions.last(), revisions.first()].map(|one| one.map_or(1, |one| one.number));
@@ -52,7 +52,7 @@ fn format_revision_table(list: &[RevisionView]) -> String {
     })
 }
 
-/// Writes the old items of each field after `-`, and the new ones after `+`.
+/// Formats the differences like a diff: each old value gets a line with `-`, and each new value a line with `+`.
 fn format_differences(list: &[FieldDifference]) -> String {
     let mut text = String::new();
     for one in list {

@@ -1,4 +1,4 @@
-//! Verbs on runs.
+//! Verbs that start, change, list and wait for runs.
 
 use super::order::sort_upstream_first;
 use super::{CommandContext, TaskOrRun, confirm, fetch_list, require_terminal, to_core_run_id};
@@ -18,7 +18,8 @@ use sched_proto::show::{Instant, State, decode_task_spec, format_run_id};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How often to check for a failed try. The end of a run is reported at once.
+/// How often `--wait` checks whether a try has failed. This interval does not delay the final result, which the node reports as soon as the
+/// run ends.
 const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
@@ -106,7 +107,7 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
         let done = match cluster.client.call(request).await {
             Ok(reply) => reply,
             Err(error) if !has_several => return Err(error.into()),
-            // Stop at the first failure, because later tasks may need this task.
+            // Stop at the first failure, because later tasks may depend on this task.
             Err(error) => {
                 outcome = Err(CliError::About(format!("stopped at {task}"), Box::new(error)));
                 break;
@@ -128,8 +129,8 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
     outcome
 }
 
-/// Orders the tasks so that each comes once, after the tasks that it needs. Otherwise a repeated run would use the old run of a needed
-/// task.
+/// Removes duplicate tasks, and sorts the rest so that each task comes after the upstream tasks in its `needs`. Otherwise, a repeated
+/// downstream run would use the old upstream run instead of the backfilled run.
 async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) -> Result<Vec<&'a str>, CliError> {
     if let [word] = words {
         return Ok(vec![word.as_str()]);
@@ -146,14 +147,16 @@ async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) ->
             names.push(word.as_str());
         }
     }
-    // Only tasks with `after` or `after_each` can form a cycle. The cluster rejects their backfill, so their order does not matter.
+    // If there is a cycle, keep the given order. Only tasks with `after` or `after_each` can form a cycle, and the cluster rejects a
+    // backfill of such tasks anyway.
     Ok(match sort_upstream_first(&specs.iter().collect::<Vec<_>>()) {
         Ok(order) => order.into_iter().map(|place| names[place]).collect(),
         Err(_) => names,
     })
 }
 
-/// Changes runs; a task stands for its newest run that the change applies to. The first rejected run decides the exit code.
+/// Retries, cancels or resolves runs. If an argument names a task, this changes the task's newest run that is in a suitable state. The
+/// first rejection determines the exit code.
 async fn change_runs(
     cluster: &CommandContext,
     args: &RunIdsArgs,
@@ -245,7 +248,7 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
     }
 }
 
-/// Returns the children of a run: the one on a worker, or all if its name is empty.
+/// Returns the child run of `parent` that belongs to `worker`. If `worker` is empty, returns all child runs.
 pub(super) async fn list_children(
     cluster: &CommandContext,
     parent: RunId,
@@ -294,7 +297,8 @@ pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<()
     }
 }
 
-/// Waits for a task that was just enqueued. The data is already printed, so the outcome goes to standard error.
+/// Waits until a task that was just enqueued has ended. The outcome goes to standard error, because the command has already printed its
+/// result to standard output.
 pub(super) async fn wait_for_task(cluster: &CommandContext, task: &TaskRef) -> Result<(), CliError> {
     let waited = wait_and_report_tries(|| cluster.client.wait_task(task, Some(TRY_POLL_INTERVAL))).await?;
     if cluster.global.output.is_human_readable()
@@ -315,7 +319,7 @@ async fn wait_for_run(cluster: &CommandContext, run: RunId) -> Result<(), CliErr
     check_run_outcome(&waited)
 }
 
-/// Repeats `wait` until the end, and says why the run waits for another attempt.
+/// Calls `wait` repeatedly until the task or run has ended. Whenever the run begins to wait for another attempt, prints the reason.
 async fn wait_and_report_tries<F>(wait: impl Fn() -> F) -> Result<WaitOutcome, ClientError>
 where
     F: Future<Output = Result<WaitOutcome, ClientError>>,
@@ -358,7 +362,7 @@ fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliErr
             reason => localize_instants(reason, &run.zone),
         };
         let name = run.id.map(format_run_id).unwrap_or_default();
-        // A run that never started has no output.
+        // Suggest `schedcli logs` only if the run had an attempt, because otherwise there is no output.
         let logs = match run.attempts_count {
             0 if run.children.is_some() => format!("; workers: schedcli get {name}"),
             0 => String::new(),

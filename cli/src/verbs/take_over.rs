@@ -2,14 +2,16 @@
 //!
 //! All checks come first. Then the jobs move one by one, so that an interruption leaves at most one of them stopped:
 //!
-//! 1. The job is written to the record on this machine.
-//! 2. Its original is switched off. That fixes the instant up to which the original has handled the occurrences.
-//! 3. Its task is created, with the next occurrence as `not_before`. That is the time before any jitter, which differs here and there.
-//! 4. Occurrences that have passed since that instant are backfilled.
+//! 1. The job is written to the record, a file on this machine that tracks the progress.
+//! 2. The original crontab line or timer is switched off. The original has handled all occurrences up to that instant.
+//! 3. The job's task is created, with the next occurrence as `not_before`. That time excludes jitter, which differs between the two
+//!    systems.
+//! 4. Occurrences that have passed since step 2 are backfilled.
 //!
-//! Each step can be repeated, so the next take-over or undo continues from the record. A complete job is never applied again: from then
-//! on its task is the definition. A take-over that fails gives its own jobs back, as an undo does. A job in the crontab of a user fails
-//! alone, and stays with cron: otherwise each user could stop the take-over for all.
+//! Each step is safe to repeat, so after an interruption the next take-over or undo continues from the record. Once a job has moved, it is
+//! never imported again, because its task is now the source of truth. If a take-over fails, it gives back the jobs that it has moved, as an
+//! undo does. But if moving a job from a user's crontab fails, only that job stays with cron. Otherwise any user could block the whole
+//! take-over.
 
 use super::{CommandContext, document_context, import, newest_runs, to_submission, warnings};
 use crate::args::Import;
@@ -38,45 +40,47 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tempfile::NamedTempFile;
 
-/// Label of tasks that were taken over; its value is the host name. It replaces the label of imports, so that `--prune` does not dequeue
-/// them.
+/// Label that marks the tasks that `import --take-over` creates. Its value is the host name. It replaces the usual import label, so that
+/// `--prune` does not dequeue these tasks.
 const TAKE_OVER_LABEL: &str = "taken-over";
 const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
-/// Age up to which all occurrences of an interrupted take-over are backfilled. Of older ones, only the latest is.
+/// After an interrupted take-over, missed occurrences up to this age are backfilled. If all missed occurrences are older, only the latest
+/// is backfilled.
 const BACKFILL_AGE_MS_MAX: i64 = 300_000;
 /// How long to wait for this machine's worker to connect, and how often to check for it.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(15);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long to wait for the trial run that checks a user, and how long the cluster keeps that run.
+/// Timeout for the trial run that checks whether a user can run commands, and how long the cluster keeps that run.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 const TRIAL_KEEP_FOR: &str = "1m";
 
-/// The jobs that this machine has handed over.
+/// The on-disk record of the cron and systemd jobs that have moved from this machine to the cluster.
 #[derive(Serialize, Deserialize, Default)]
 struct Record {
-    /// The id of the cluster that has their tasks.
+    /// The id of the cluster that now runs the jobs.
     cluster: String,
     /// Whether an undo has begun.
     is_undoing: bool,
     jobs: Vec<Handover>,
 }
 
-/// One job of the record.
+/// One job that moves, or has moved, from cron or systemd to the cluster.
 #[derive(Serialize, Deserialize, Clone)]
 struct Handover {
     namespace: String,
     name: String,
     origin: Origin,
     task: Document,
-    /// The occurrences up to this instant have started.
+    /// All of the job's occurrences up to this time have already been started.
     handled_until: Timestamp,
-    /// The id of the task, once the take-over is complete or the undo has found the task.
+    /// The id of the job's task. It is `None` until the take-over is complete or an undo has looked up the task.
     id: Option<u64>,
 }
 
 impl Record {
-    /// Locks and reads the record. Other take-overs and undos fail until the returned file is dropped.
+    /// Locks and reads the take-over record. The returned file holds the lock. Until it is dropped, any other take-over or undo on this
+    /// machine fails.
     fn open(cluster: String) -> Result<(Self, File), CliError> {
         let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
         // Make the folder private, because any user who can open it could take its lock.
@@ -131,7 +135,8 @@ impl Handover {
         self.id.map_or_else(|| self.by_name(), |id| TaskRef::Id(TaskId(id)))
     }
 
-    /// Whether an error concerns only this job, because a user may have caused it.
+    /// Whether `error` should fail only this job, and not the whole take-over. This is true for a job from a user's crontab, because the
+    /// user may have caused the error. An unreachable cluster always fails the whole take-over.
     fn fails_alone(&self, error: &CliError) -> bool {
         let is_of_user = matches!(&self.origin, Origin::CronLine { path, .. } if matches!(CrontabPlace::of(path), CrontabPlace::Spool(_)));
         is_of_user && error.exit_code() != UNREACHABLE
@@ -145,7 +150,7 @@ impl Handover {
         self.id.is_some_and(|id| tasks.contains(&id))
     }
 
-    /// Returns the task, which begins with the first occurrence that has not started, and its occurrences before any jitter.
+    /// Returns the task to submit, and its recurrence without jitter. The task begins with the first occurrence that has not started yet.
     fn compile(&self) -> Result<(Submission, Recurrence), CliError> {
         let zones = SystemZones::open();
         let context = document_context(&zones, Path::new("/"), &self.namespace);
@@ -156,7 +161,7 @@ impl Handover {
     }
 }
 
-/// Takes over the jobs of this machine that are not taken over yet.
+/// Moves this machine's cron or systemd jobs to the cluster, except for the jobs that have already moved.
 pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let host = machine::host_name(args)?;
     let mut jobs = import::read_jobs(args)?;
@@ -209,10 +214,10 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     }
 }
 
-/// Gives back the jobs of a failed take-over. `earlier` has the task ids of previous take-overs, which stay. Returns a message about the
-/// resulting state.
+/// Gives the jobs of a failed take-over back to cron or systemd. `earlier` holds the ids of the tasks that previous take-overs created, and
+/// these tasks are kept. Returns a message that describes the resulting state.
 async fn roll_back(cluster: &CommandContext, record: &mut Record, earlier: &BTreeSet<u64>) -> String {
-    // An undo that has begun must be completed, so it begins only if the cluster replies.
+    // Check first that the cluster replies, because an undo must be completed once it has begun.
     let returned = match running_cluster_id(cluster).await {
         Ok(_) => return_jobs(cluster, record, earlier).await,
         Err(error) => Err(error),
@@ -295,7 +300,8 @@ async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError
     Ok(status.cluster)
 }
 
-/// Waits for this machine's worker, which may have been set up a moment ago. Returns all workers, even after a timeout.
+/// Waits until this machine's worker is connected, because it may have been set up only a moment ago. Returns the list of all workers, even
+/// if the wait times out.
 async fn wait_for_own_worker(cluster: &CommandContext, host: &str) -> Result<Vec<v1::Worker>, CliError> {
     let is_own = |worker: &v1::Worker| {
         worker.state() == v1::WorkerState::Connected && worker.labels.get("host").is_some_and(|label| label == host)
@@ -310,7 +316,7 @@ async fn wait_for_own_worker(cluster: &CommandContext, host: &str) -> Result<Vec
     }
 }
 
-/// Returns the jobs that can move.
+/// Checks the planned jobs, and returns the jobs that can move to the cluster.
 async fn check_handovers(
     cluster: &CommandContext,
     planned: Vec<Handover>,
@@ -356,7 +362,7 @@ async fn check_handover(
     if !suitable.clone().any(takes_runs) {
         return Err(CliError::Failed(format!("no worker with {labels} takes runs now; see `schedcli workers`")));
     }
-    // Machines in different domains can have the same short name.
+    // Make sure that only one worker matches, because machines in different domains can have the same short host name.
     let names = BTreeSet::from_iter(suitable.map(|worker| worker.name.as_str()));
     if names.len() > 1 {
         return Err(CliError::Failed(format!(
@@ -385,7 +391,8 @@ async fn check_handover(
     Ok(())
 }
 
-/// Checks that the user of a job can run commands. `trials` has the problem of each user that was tried, if there is one.
+/// Checks that the worker can run commands as the job's user. `trials` caches the result for each user: an error message, or `None` if the
+/// trial run succeeded.
 async fn check_user(
     cluster: &CommandContext,
     job: &Handover,
@@ -404,10 +411,12 @@ async fn check_user(
     }
 }
 
-/// Runs a trial as a user, and returns why it fails. Only the worker knows whether its owner allows the user, and whether the account may
-/// run jobs. The trial looks for a new file of this machine, because a worker elsewhere can have the same host name.
+/// Runs a trial command as `user`. Returns the reason for its failure, or `None` if it succeeds.
+///
+/// A trial is needed because only the worker knows whether the machine's owner allows the user, and whether the account may run jobs. The
+/// command looks for a temporary file on this machine, to detect a worker that has the same host name but runs elsewhere.
 async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String>) -> Result<Option<String>, CliError> {
-    // Prefer `/run`, because the worker may have a private `/tmp`. Only root can write to `/run`.
+    // Prefer `/run`, because the worker may have a private `/tmp`. Fall back to `/tmp`, because only root can write to `/run`.
     let marker = NamedTempFile::new_in("/run").or_else(|_| NamedTempFile::new_in("/tmp"));
     let marker = marker.map_err(file_error(Path::new("/tmp")))?;
     let action = CommandAction {
@@ -438,7 +447,7 @@ async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String
     })
 }
 
-/// Completes the job at which an earlier take-over was interrupted, and then moves the planned ones.
+/// Moves the planned jobs to the cluster. If an earlier take-over was interrupted in the middle of a job, that job is completed first.
 async fn move_jobs(
     cluster: &CommandContext,
     record: &mut Record,
@@ -464,7 +473,8 @@ async fn move_jobs(
     Ok(moved)
 }
 
-/// Moves a job to the cluster. If a job from a user's crontab fails, only that job is given back to cron.
+/// Moves a job to the cluster. If the move fails for a job from a user's crontab, this gives only that job back to cron, and the take-over
+/// continues.
 async fn try_to_move_job(
     cluster: &CommandContext,
     record: &mut Record,
@@ -482,7 +492,7 @@ async fn try_to_move_job(
     }
 }
 
-/// Switches the original job off, creates its task, and backfills the occurrences in between.
+/// Switches the original job off, creates its task, and backfills the occurrences that became due between these two steps.
 async fn move_job(
     cluster: &CommandContext,
     record: &mut Record,
@@ -509,7 +519,7 @@ async fn move_job(
         let has_jitter = submission.spec.bounds.jitter.is_some();
         match cluster.client.call(request).await {
             Ok(_) => job.handled_until = latest,
-            // The range is empty, because the jitter has moved the occurrence into the future.
+            // Ignore this rejection: jitter has moved the occurrence into the future, so there is nothing to backfill.
             Err(error) if has_jitter && error.refusal() == Some(v1::FailureKind::Invalid) => {}
             Err(error) => return Err(error.into()),
         }
@@ -520,7 +530,8 @@ async fn move_job(
     Ok(moved)
 }
 
-/// Returns the instant from which a new task handles occurrences itself: its creation, or an earlier occurrence that is due or has a run.
+/// Returns the time from which a new task runs its occurrences by itself. Earlier occurrences need a backfill. This is normally the task's
+/// creation time. If an occurrence before the creation is already due or has a run, that occurrence's time is returned instead.
 async fn schedule_start(cluster: &CommandContext, task: &v1::Task) -> Result<Timestamp, CliError> {
     let next = next_run_time(task.next_run).map(|at| at.0.as_millis());
     let request = v1::ListRunsRequest {
@@ -544,7 +555,7 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
         if machine::exists(&job.origin, &job.name)? {
             machine::check_rights(&job.origin)?;
         }
-        // Test the right to dequeue with a dry run of an empty change, which needs the same right.
+        // Check that the caller may dequeue the task. A dry run of an empty update tests this, because it needs the same permission.
         let request = v1::ApplyRequest {
             task: Some(to_wire::task_ref(&job.task_ref())),
             definition: Some(v1::apply_request::Definition::Patch("{}".to_owned())),
@@ -563,7 +574,7 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
     cluster.print(&returned[..], view::format_apply_results)
 }
 
-/// Gives back all jobs but those with the `kept` tasks, the newest first.
+/// Gives the recorded jobs back to cron or systemd, newest first. Skips the jobs whose task id is in `kept`.
 async fn return_jobs(
     cluster: &CommandContext,
     record: &mut Record,
@@ -591,7 +602,8 @@ async fn return_jobs(
     Ok(returned)
 }
 
-/// Dequeues a task, and lets its original continue after the last occurrence that has started. Returns the dequeued task.
+/// Dequeues the task that replaced a job, and switches the job's original crontab line or timer back on. The job resumes after the last
+/// occurrence that was already started. Returns the dequeued task.
 async fn return_job(
     cluster: &CommandContext,
     job: &Handover,
@@ -607,7 +619,8 @@ async fn return_job(
     if let Some(task) = &task {
         let last = task.last_scheduled_at_unix_ms.unwrap_or_default();
         handled_until = handled_until.max(Timestamp::from_millis(last));
-        // A dequeue cancels the runs that wait for a worker.
+        // Dequeuing cancels a run that is still waiting for a worker. Such a run never started, so its occurrence must not count as
+        // handled.
         let runs = newest_runs(&cluster.client, &job.task_ref(), &[v1::RunState::Terminated], 1).await?;
         if let Some(run) = runs.first()
             && run.ended_at_unix_ms == task.ended_at_unix_ms
@@ -629,7 +642,8 @@ async fn return_job(
     Ok(task)
 }
 
-/// Whether a worker has got a run. A run for each worker has no attempts of its own: its children have them.
+/// Whether the run was ever assigned to a worker. For a task with `--each-worker`, this checks the child runs, because the parent run has
+/// no attempts.
 async fn has_started(cluster: &CommandContext, run: &v1::Run) -> Result<bool, CliError> {
     if run.children.is_none() {
         return Ok(run.attempts_count > 0);

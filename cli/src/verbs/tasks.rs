@@ -1,4 +1,4 @@
-//! Verbs on tasks.
+//! Verbs that show and change existing tasks.
 
 use super::{CommandContext, TaskOrRun, fetch_list, newest_runs};
 use crate::args::{
@@ -18,7 +18,7 @@ use sched_proto::convert::to_wire;
 use sched_proto::show::decode_task_spec;
 use sched_proto::v1::TaskState;
 
-/// Maximum number of reads of a ledger that keeps changing. The last read is shown.
+/// Maximum number of times to read a task's ledger if it keeps changing between reads. At this limit, the latest result is shown.
 const LEDGER_READS_MAX: u32 = 10;
 
 fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply]) -> Result<(), CliError> {
@@ -43,12 +43,12 @@ pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<
     outcome
 }
 
-/// Names the tasks that depended on a dequeued one.
+/// Prints a warning that lists the downstream tasks of a dequeued task.
 pub(super) fn warn_about_orphans(reply: &v1::TaskReply) {
     warn_about_dependents(reply, "cannot run without it");
 }
 
-/// Names the tasks that depend on a changed one, and the consequence for them.
+/// Prints a warning that lists the downstream tasks of a changed task. `consequence` says how the change affects them.
 pub(super) fn warn_about_dependents(reply: &v1::TaskReply, consequence: &str) {
     if !reply.dependents.is_empty() {
         let task = reply.name.clone().unwrap_or_else(|| reply.id.to_string());
@@ -59,7 +59,8 @@ pub(super) fn warn_about_dependents(reply: &v1::TaskReply, consequence: &str) {
     }
 }
 
-/// Names the runs that continue although their task is gone: a new task of the same name would run beside them.
+/// Warns about runs that are still running although their task was dequeued. A new task with the same name would run concurrently with
+/// them.
 pub(super) async fn warn_about_live_runs(cluster: &CommandContext, tasks: &[u64]) {
     for id in tasks {
         let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(*id))).await else {
@@ -141,7 +142,7 @@ pub(super) async fn get(cluster: &CommandContext, args: &TaskOrRunArg) -> Result
     }
 }
 
-/// Returns the task states that are displayed as this one.
+/// Returns the task states that a value of `--state` can match.
 fn to_task_states(word: TaskStateArg) -> &'static [TaskState] {
     match word {
         TaskStateArg::Spooled => &[TaskState::Spooled],
@@ -154,7 +155,7 @@ fn to_task_states(word: TaskStateArg) -> &'static [TaskState] {
     }
 }
 
-/// Whether a list shows a task in this state.
+/// Whether a task matches a value of `--state`.
 fn matches_state_filter(task: &v1::Task, word: TaskStateArg) -> bool {
     to_task_states(word).contains(&task.state())
         && match word {
@@ -169,7 +170,7 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     let mut states: Vec<TaskState> = args.state.iter().flat_map(|word| to_task_states(*word)).copied().collect();
     states.sort_unstable();
     states.dedup();
-    // The node can list paused tasks directly, without reading all others.
+    // If only paused tasks are wanted, ask for `TaskOrder::Paused`, so that the node does not have to read all other tasks.
     let order = match args.state[..] {
         [TaskStateArg::Paused] => v1::TaskOrder::Paused,
         _ => v1::TaskOrder::Unspecified,
@@ -185,7 +186,7 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     cluster.print(&tasks, |tasks| view::format_task_table(tasks, cluster.global.output == Format::Wide))
 }
 
-/// Returns the zone of a task's times; nothing means UTC.
+/// Returns the name of the task's time zone. An empty string means UTC.
 fn task_time_zone(reply: &v1::GetTaskReply) -> String {
     let spec = reply.task.as_ref().and_then(decode_task_spec);
     let zone = spec.as_ref().and_then(|spec| spec.time_zone());
@@ -200,7 +201,7 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
         TaskOrRun::Run(run) => Subject::Run(to_wire::run_id(*run)),
     };
     let lines = client.call(v1::ExplainRequest { subject: Some(subject) }).await?.lines;
-    // The cluster writes instants in UTC, which is what programs get.
+    // The reply has its times in UTC. Only the table format converts them to the task's time zone.
     let zone = match &named {
         _ if format != Format::Table => None,
         TaskOrRun::Task(task) => Some(task_time_zone(&client.task(task).await?)),
@@ -229,7 +230,8 @@ pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> 
     }
     let mut lines = reply.ledger;
     let mut readings = 1;
-    // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
+    // Repeat until the ledger stops changing. Ledger lines and runs come from separate calls, so a line that is written between the calls
+    // would be missing from the list.
     let runs = loop {
         let runs = newest_runs(client, &task, &[], args.limit).await?;
         let now = client.task(&task).await?.ledger;

@@ -1,8 +1,8 @@
 //! `ui`: opens the dashboard through a proxy on this machine.
 //!
-//! The proxy sends the user's own token with each request, over the verified connection of every other command. So the browser needs
-//! neither a login nor the cluster's certificate. It needs only a cookie, which it gets for a link that works once. The proxy keeps out
-//! other sites' pages itself, and passes on only the headers that pages need.
+//! The proxy adds the user's token to each request, and uses the same verified connection as every other command. So the browser needs
+//! neither a login nor the cluster's certificate. It needs only a cookie, which it gets by opening a one-time link. The proxy rejects
+//! cross-site requests, and forwards only the headers that the dashboard needs.
 
 use super::CommandContext;
 use crate::args::DashboardArgs;
@@ -29,14 +29,14 @@ use tokio::net::TcpListener;
 
 /// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Pause after a connection could not be taken.
+/// How long to wait after accepting a connection has failed.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Path prefix of the one-time login link.
 const LOGIN_LINK_PREFIX: &str = "/enter/";
-/// Headers of the browser that pages need.
+/// Request headers that the proxy forwards from the browser to the dashboard.
 const FORWARDED_HEADERS: [header::HeaderName; 5] =
     [header::ACCEPT, header::ACCEPT_ENCODING, header::ACCEPT_LANGUAGE, header::CONTENT_TYPE, header::COOKIE];
-/// Headers that belong to one connection.
+/// Response headers that apply to a single connection, and that the proxy therefore removes.
 const HOP_BY_HOP_HEADERS: [header::HeaderName; 3] =
     [header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH];
 
@@ -51,7 +51,8 @@ struct Proxy {
     /// Secret code at the end of the one-time login link.
     code: String,
     is_used: AtomicBool,
-    /// Why the cluster did not reply, once it is known.
+    /// The error of the most recent forwarded request, or an empty string if it succeeded. It is kept to avoid printing the same error
+    /// repeatedly.
     problem: Mutex<String>,
 }
 
@@ -72,7 +73,8 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
     let link = format!("http://127.0.0.1:{port}{LOGIN_LINK_PREFIX}{}", proxy.code);
     output::write(format!("{link}\n").as_bytes())?;
     output::print_hint("The link works once. Stop the dashboard with Ctrl-C.");
-    // Once the link is an argument of the browser, other users of this machine can read it, and could use it first.
+    // The one-time login link appears on the browser's command line. Other users of this machine can read it there, and could use it before
+    // the browser does.
     let is_link_public = output::is_terminal() && !args.no_open && open_browser(&link);
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
@@ -96,7 +98,7 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
     }
 }
 
-/// Opens a link in the user's browser, and returns whether there is one.
+/// Opens a link in the user's browser. Returns whether the program that opens links could be started.
 fn open_browser(link: &str) -> bool {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let mut command = Command::new(opener);
@@ -104,7 +106,7 @@ fn open_browser(link: &str) -> bool {
     quiet.spawn().is_ok()
 }
 
-/// Whether a connection to a port of 127.0.0.1 may come from a user other than this one. Only Linux lists the owners of sockets.
+/// Whether a connection to port `to` on 127.0.0.1 might belong to another user. The socket's owner can be checked only on Linux.
 fn is_of_other_user(from: SocketAddr, to: u16) -> bool {
     if from.ip() != Ipv4Addr::LOCALHOST {
         return true;
@@ -116,7 +118,7 @@ fn is_of_other_user(from: SocketAddr, to: u16) -> bool {
     let ends =
         [from.port(), to].map(|port| format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets())));
     let is_own = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        // State 1 is "established". The owner of a closed socket is shown as root.
+        // Consider only established sockets (state 1), because a closed socket is listed with root as its owner.
         [_, from, to, "01", _, _, _, uid, ..] => ends == [from, to] && own.iter().flatten().any(|own| own == uid),
         _ => false,
     };
@@ -166,7 +168,7 @@ impl Proxy {
         }
     }
 
-    /// Rejects requests that another site's page makes, or that name another host.
+    /// Rejects cross-site requests, and requests whose `Host` header does not name this proxy.
     fn check_host_and_origin(&self, method: &Method, headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
@@ -184,7 +186,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Gives the browser its cookie, once.
+    /// Handles the one-time login link: sets the browser's cookie if `code` is correct and has not been used yet.
     fn redeem_login_link(&self, code: &str) -> Response<Body> {
         if !constant_time_eq(code, &self.code) || self.is_used.swap(true, Ordering::AcqRel) {
             return text_response(StatusCode::FORBIDDEN, "This link was used already. Run `schedcli ui` again.");
@@ -229,7 +231,7 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Prints why the cluster does not reply, once.
+    /// Prints `problem`, unless it is empty or the same as in the previous call. Returns a copy of `problem`.
     fn report_problem_once(&self, problem: &str) -> String {
         let mut last = self.problem.lock();
         if *last != problem {

@@ -1,4 +1,5 @@
-//! `update`: reads a task, changes the given fields, and writes it back, unless it has changed in between.
+//! `update`: reads a task, changes the given fields, and writes the task back. The write is rejected if someone else has changed the task
+//! in between.
 
 use super::{CommandContext, current_folder, document_context, revisions, tasks, warnings};
 use crate::args::UpdateTaskArgs;
@@ -50,7 +51,8 @@ fn edit(spec: &TaskSpec, draft: &Path, context: &Context<'_>) -> Result<Task, Bo
     }
 }
 
-/// Changes the task by flags, or in the file `draft`. Only flags can be applied again to a task that has changed meanwhile.
+/// Updates the task from the flags, or lets the user edit it in the file `draft`. If someone else changes the task at the same time, an
+/// update from flags is retried, but an update from the editor fails.
 async fn read_change_write(
     cluster: &CommandContext,
     args: &UpdateTaskArgs,
@@ -101,7 +103,7 @@ async fn read_change_write(
     Ok(())
 }
 
-/// Whether the task has changed since it was read.
+/// Whether a write was rejected because someone else changed the object after it was read.
 pub(super) fn is_conflict(error: &ClientError) -> bool {
     error.refusal() == Some(v1::FailureKind::Conflict)
 }

@@ -5,12 +5,12 @@ use crate::output;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 
-/// Maximum number of warnings to print. Each task of a large file can have its own.
+/// Maximum number of warnings to print. A large file could otherwise print a different warning for every task.
 const WARNINGS_PRINTED_MAX: usize = 20;
 /// Maximum number of tasks that one warning names.
 const NAMES_PER_WARNING_MAX: usize = 3;
 
-/// Prints each warning once, with the names of its tasks, if the output is for people.
+/// Prints each distinct warning once, with the names of the tasks that it concerns. Prints nothing if the output format is JSON or YAML.
 pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIterator<Item = &'a v1::TaskReply>) {
     if !cluster.global.output.is_human_readable() {
         return;

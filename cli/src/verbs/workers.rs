@@ -1,4 +1,4 @@
-//! Verbs on workers.
+//! Verbs that manage workers.
 
 use super::CommandContext;
 use crate::args::WorkersVerb;

@@ -1,4 +1,4 @@
-//! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
+//! Formats logins, tokens, namespace rules, secrets, cluster keys and the audit log.
 
 use super::{format_key_values, or_dash};
 use crate::table::{Table, escape_line};
@@ -17,7 +17,7 @@ pub(crate) struct ContextView {
     pub(crate) token_id: u64,
 }
 
-/// Lists contexts.
+/// Formats the user's saved logins as a table.
 pub(crate) fn format_context_table(contexts: &[ContextView]) -> String {
     Table::format(["NAME", "CURRENT", "CLUSTER", "TOKEN", "ENDPOINTS"], contexts, |context| {
         [
@@ -30,7 +30,7 @@ pub(crate) fn format_context_table(contexts: &[ContextView]) -> String {
     })
 }
 
-/// Writes the names that are allowed.
+/// Formats an allow list as `any`, `none`, or names separated by commas.
 fn format_allow_list(list: Option<&v1::AllowList>) -> String {
     match list.map(|list| &list.names) {
         None => "any".to_owned(),
@@ -63,7 +63,7 @@ pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
                 format_allow_list(token.namespaces.as_ref()),
                 token.expires_at_unix_ms.map(Instant::from).map_or_else(|| "never".to_owned(), |at| at.to_string()),
                 or_dash(token.uses_left),
-                // Only the day is known.
+                // Show only the date, because the cluster records only the day on which a token was last used.
                 or_dash(token.last_used_unix_ms.map(Instant::from).map(|at| format!("{:.10}", at.to_string()))),
                 or_dash(Some(&token.by)),
                 or_dash(Some(&limits.join("; "))),
@@ -149,7 +149,7 @@ pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
     if is_done { table } else { format!("{table}\n{progress}") }
 }
 
-/// Writes the caller and the action of a line.
+/// Returns the table cells for one audit line: time, caller, address, call and affected objects.
 fn audit_cells(line: &v1::AuditLine) -> [String; 5] {
     let who = match (line.name.as_str(), line.principal.as_str()) {
         ("", "") => "-".to_owned(),

@@ -1,4 +1,4 @@
-//! Calendars.
+//! Formats calendars for display.
 
 use super::{format_key_values, time};
 use crate::table::Table;
@@ -76,7 +76,7 @@ pub(crate) fn format_calendar_table(calendars: &[v1::CalendarSummary]) -> String
     )
 }
 
-/// Writes when the source of a calendar was read, and whether it fails since.
+/// Formats the time at which a calendar's source URL was last read. Adds `FAILING` if later reads have failed.
 fn format_source_status(calendar: &v1::CalendarSummary) -> String {
     let Some(source) = &calendar.source else {
         return "-".to_owned();

@@ -1,4 +1,4 @@
-//! The cluster as a whole.
+//! Formats the cluster's status, nodes, spool and check results.
 
 use super::{format_key_values, or_dash};
 use crate::table::Table;
@@ -6,7 +6,7 @@ use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_proto::show::{Instant, State};
 use sched_proto::v1;
 
-/// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
+/// Formats the median and the 99th percentile of how late runs were. The precision is limited by the histogram's buckets.
 fn format_lateness(buckets: &[v1::LatenessBucket]) -> Option<String> {
     let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
     let last_bound = buckets.iter().filter_map(|bucket| bucket.late_ms_max).max()?;
@@ -98,7 +98,7 @@ pub(crate) fn format_node_table(nodes: &[v1::Node]) -> String {
     })
 }
 
-/// Lists the spool.
+/// Formats the operations that wait in the spool as a table.
 pub(crate) fn format_spool_table(ops: &[v1::SpoolOp]) -> String {
     Table::format(["SEQ", "OPERATION", "TASK", "NAME", "ACCEPTED"], ops, |op| {
         [

@@ -1,10 +1,10 @@
-//! Tables of the outcomes of a task's occurrences.
+//! Formats the table of `schedcli ledger`, which shows what happened to each occurrence of a task.
 
 use super::{Table, or_dash, time};
 use sched_document::view::OccurrenceView;
 use sched_proto::show::{Instant, format_run_id};
 
-/// Lists the outcomes of occurrences, in a time zone. Without one, instants stay in UTC.
+/// Formats a table with the outcome of each occurrence. Times are shown in `zone`, or in UTC if `zone` is `None`.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
     let clock =
         |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone));

@@ -1,4 +1,4 @@
-//! Runs.
+//! Formats runs for display.
 
 use super::{format_key_values, or_dash, time};
 use crate::table::Table;
@@ -41,12 +41,13 @@ fn format_progress(progress: &v1::Progress) -> String {
     }
 }
 
-/// Place of the name among the columns of [`format_run_table`].
+/// Index of the NAME column in the table that [`format_run_table`] builds.
 const NAME_COLUMN: usize = 1;
 
-/// Lists runs so that the usual ones fit 100 columns. `is_of_one_task` leaves out the name, which all of them share.
+/// Formats runs as a table that usually fits into 100 terminal columns. If `is_of_one_task` is set, the NAME column is left out, because
+/// all runs belong to the same task.
 pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String {
-    // There is no column for the exit code, because the reason of a failure includes it.
+    // There is no column for the exit code, because the REASON column of a failed run already shows it.
     let mut header = vec!["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "REASON"];
     if is_of_one_task {
         header.remove(NAME_COLUMN);

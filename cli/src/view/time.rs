@@ -1,4 +1,4 @@
-//! Instants and lengths of time as people read them. Programs get RFC 3339 in UTC.
+//! Formats instants and durations for human readers. JSON and YAML output uses RFC 3339 in UTC instead.
 
 use sched_client::worker::WorkerClock;
 use sched_client::zones::SystemZones;
@@ -16,7 +16,7 @@ pub(crate) fn now() -> Timestamp {
 }
 
 /// Writes an instant in a time zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds are shown only if they are not
-/// zero. An unknown zone is UTC.
+/// zero. If the zone is unknown, UTC is used.
 pub(crate) fn format_in_zone(at: Timestamp, zone: &str) -> String {
     let Some(zoned) = to_zoned(at, zone) else {
         return at.to_string();
@@ -68,7 +68,7 @@ pub(crate) fn localize(text: &str) -> String {
     localize_instants(text, jiff::tz::TimeZone::system().iana_name().unwrap_or("UTC"))
 }
 
-/// Rewrites the instants in a message to the given time zone.
+/// Converts all timestamps in `text` to the given time zone.
 pub(crate) fn localize_instants(text: &str, zone: &str) -> String {
     rewrite_instants(text, |at| format_in_zone(at, zone))
 }
@@ -82,7 +82,7 @@ pub(crate) fn format_duration(ms: u64) -> String {
     for (name, unit) in units[first..].iter().take(2) {
         let count = left / unit;
         left %= unit;
-        // Milliseconds are of no use beside seconds.
+        // Show milliseconds only for durations below one second.
         if text.is_empty() || (count > 0 && *name != "ms") {
             text.push_str(&format!("{count}{name}"));
         }

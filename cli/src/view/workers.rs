@@ -1,4 +1,4 @@
-//! The workers.
+//! Formats the list of workers.
 
 use super::{escape_line, or_dash};
 use crate::table::Table;
@@ -38,7 +38,7 @@ pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
     );
     for worker in workers {
         if !worker.fault.is_empty() {
-            // A fault is a whole sentence, so it goes below the table. Writing into a String cannot fail.
+            // Print the worker's fault message below the table, because it is a whole sentence. Writing into a String cannot fail.
             let _ = writeln!(text, "\n{}: {}", escape_line(&worker.name), escape_line(&worker.fault));
         }
     }

@@ -1,30 +1,31 @@
-//! Tracks the worker's contact with the leader. The longer the silence, the less the worker may do.
+//! Tracks the worker's contact with the leader. The longer the leader is silent, the less the worker may do.
 //!
-//! Silence counts from the *send time* of the last acknowledged heartbeat, on a clock that includes suspension. The leader started its own
-//! lease after that moment, so the worker always gives up before the leader reassigns its runs.
+//! Silence counts from the *send time* of the last acknowledged heartbeat, on a clock that keeps running while the machine is suspended.
+//! The leader starts counting the lease later than that. So the worker always gives up its runs before the leader reassigns them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Maximum number of unacknowledged heartbeats that are remembered. A late acknowledgement of an older one does not extend the lease.
+/// Maximum number of unacknowledged heartbeats that are remembered. A late acknowledgement of an older heartbeat does not extend the lease.
 const UNACKED_HEARTBEATS_MAX: usize = 64;
 
-/// What a worker may still do. The times are those of a lease of 10 s.
+/// Determines what a worker may still do, depending on how long the leader has been silent. The times given for the variants assume a lease
+/// of 10 s.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LeaderContactPhase {
     /// Contact is recent, so attempts may start.
     Good,
-    /// After 4 s: no new starts.
+    /// After 4 s of silence, the worker starts no new attempts.
     NoStarts,
-    /// After 6 s: the stream is given up, even if there is no other node to ask.
+    /// After 6 s of silence, the worker closes its stream to the leader, even if it knows no other node to connect to.
     Late,
-    /// After 8 s: if a stream is open, it is given up again.
+    /// After 8 s of silence, the worker closes any new stream that it has opened since the `Late` phase began.
     VeryLate,
-    /// After 10 s, or without a session: attempts that have not started are refused.
+    /// After 10 s of silence, or if it has no session, the worker refuses the attempts that it has not started yet.
     GivenUp,
 }
 
-/// The tenths of the lease after which each phase begins.
+/// How long the leader must be silent before each contact phase begins, in tenths of the lease.
 const PHASE_THRESHOLDS: [(u32, LeaderContactPhase); 4] = [
     (4, LeaderContactPhase::NoStarts),
     (6, LeaderContactPhase::Late),
@@ -32,14 +33,14 @@ const PHASE_THRESHOLDS: [(u32, LeaderContactPhase); 4] = [
     (10, LeaderContactPhase::GivenUp),
 ];
 
-/// The contact with the leader.
+/// Tracks heartbeats and their acknowledgements, to tell how long the leader has been silent.
 #[derive(Debug)]
 pub struct LeaderContact {
     lease: Duration,
-    /// When the last acknowledged heartbeat was sent; absent before the first session.
+    /// Send time of the last acknowledged heartbeat, or `None` before the first session.
     last: Option<Duration>,
     has_session: bool,
-    /// Sent and not acknowledged, oldest first.
+    /// Sequence number and send time of each unacknowledged heartbeat, oldest first.
     outstanding: VecDeque<(u64, Duration)>,
     next_seq: u64,
 }
@@ -56,7 +57,8 @@ impl LeaderContact {
         Self { lease: Duration::ZERO, last: None, has_session: false, outstanding: VecDeque::new(), next_seq: 1 }
     }
 
-    /// A Hello sent at `sent` was answered by Welcome. Heartbeats of an earlier stream are never acknowledged any more.
+    /// Records that the leader replied with `Welcome` to the `Hello` that was sent at `sent`. Forgets the heartbeats of earlier streams,
+    /// because they will never be acknowledged.
     pub fn on_welcome(&mut self, sent: Duration, lease: Duration) {
         self.lease = lease;
         self.has_session = true;
@@ -65,7 +67,7 @@ impl LeaderContact {
         self.next_seq = 1;
     }
 
-    /// Returns the number for a heartbeat sent now.
+    /// Records that a heartbeat is sent at `now`, and returns its sequence number.
     pub fn on_heartbeat_sent(&mut self, now: Duration) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
@@ -76,7 +78,8 @@ impl LeaderContact {
         seq
     }
 
-    /// A heartbeat, and with it every earlier one, was acknowledged. Numbers that were never sent prolong nothing.
+    /// Records that the leader has acknowledged heartbeat `seq`, and thereby all earlier heartbeats. A sequence number that was never sent
+    /// is ignored, and does not extend the lease.
     pub fn on_heartbeat_ack(&mut self, seq: u64) {
         if seq >= self.next_seq {
             return;
@@ -89,17 +92,18 @@ impl LeaderContact {
         }
     }
 
-    /// The session is no longer this worker's.
+    /// Records that this worker has lost its session.
     pub fn abandon_session(&mut self) {
         self.has_session = false;
     }
 
-    /// Returns when the last acknowledged heartbeat was sent, and the length of the session's lease; nothing before the first session.
+    /// Returns the send time of the last acknowledged heartbeat, and the length of the session's lease. Returns `None` before the first
+    /// session.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         Some((self.last?, self.lease))
     }
 
-    /// Returns what may still be done.
+    /// Returns the contact phase at `now`, which determines what the worker may still do.
     pub fn phase(&self, now: Duration) -> LeaderContactPhase {
         let Some(last) = self.last.filter(|_| self.has_session) else {
             return LeaderContactPhase::GivenUp;
@@ -109,7 +113,7 @@ impl LeaderContact {
         passed.map_or(LeaderContactPhase::Good, |(_, phase)| *phase)
     }
 
-    /// Returns how long until the phase changes by itself; nothing when it does not.
+    /// Returns the time until the next phase begins if the leader stays silent. Returns `None` if the last phase has been reached.
     pub fn time_to_next_phase(&self, now: Duration) -> Option<Duration> {
         let age = now.saturating_sub(self.last.filter(|_| self.has_session)?);
         PHASE_THRESHOLDS

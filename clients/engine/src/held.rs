@@ -1,4 +1,4 @@
-//! The attempts that a worker holds, from the leader's `Run` until their end is recorded.
+//! Tracks each attempt of a worker, from the arrival of the leader's `Run` message until the leader has recorded the attempt's end.
 //!
 //! ```text
 //!   Waiting --slot, write S--> Starting --S on disk--> (Asking --granted-->) Running --ended, write X--> Over --recorded--> settled
@@ -6,8 +6,8 @@
 //!                                  `----------------------------------------------------------------------'
 //! ```
 //!
-//! An attempt goes on only after its record is on disk: `S` before it starts or its start is requested, `X` and `R` before its end or its
-//! refusal is reported.
+//! An attempt takes its next step only after the matching journal record is on disk. The worker writes `S` (started) before it starts the
+//! attempt or asks for permission to start it. It writes `X` (ended) or `R` (refused) before it reports the outcome.
 
 use crate::record::{AwaitedRecord, Record, RecoveredState};
 use crate::settled::CompletedTokens;
@@ -23,8 +23,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Refusals are remembered until they are recorded, also when the leader sends many more runs than it may. At this number, further messages
-/// are ignored; the leader repeats them after the next Welcome.
+/// Maximum number of tracked attempts. A refused attempt is tracked until the leader records the refusal, so the table grows if the leader
+/// sends far more runs than it should. At this limit, messages about new attempts are ignored. The leader repeats them after the next
+/// `Welcome`.
 const ENTRIES_MAX: usize = 10 * SESSION_ATTEMPT_TOKENS_MAX;
 
 const NO_CONTACT_REASON: &str = "contact was lost before the start";
@@ -33,7 +34,7 @@ const NO_CONTACT_REASON: &str = "contact was lost before the start";
 struct Entry {
     id: RunId,
     state: State,
-    /// When the attempt's report or grant request was last sent.
+    /// The time at which the worker last sent this attempt's report, or its request for permission to start.
     told: Option<Duration>,
 }
 
@@ -41,22 +42,23 @@ struct Entry {
 enum State {
     /// Not started.
     Coming { run: Box<pb::Run>, step: StartPrecondition },
-    /// Started. With a `lease`, it is stopped before that ends; `stopped` says how far this has come.
+    /// The attempt is running. If it has a `lease`, the worker stops the attempt before the lease expires. `stopped` is the most urgent
+    /// stop that the expiring lease has caused so far.
     Running { lease: Option<Duration>, stopped: StopUrgency },
-    /// Started, and left to the next start of the worker.
+    /// The attempt keeps running while the worker shuts down, so that the worker can adopt it after a restart.
     Detached,
-    /// Ended or refused. `written` says whether that is on disk.
+    /// The attempt has ended or was refused. `written` is true once the journal has that outcome on disk.
     Over { report: Report, written: bool },
 }
 
-/// What an attempt that has not started waits for.
+/// The condition that an attempt is waiting for before it can start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum StartPrecondition {
-    /// A slot and good contact.
+    /// The attempt waits for a free slot and for recent contact with the leader.
     Waiting,
-    /// Its record on disk. From here on it has a slot.
+    /// The attempt has a slot, and waits until its `Started` record is on disk.
     Starting,
-    /// The leader's permission.
+    /// The attempt waits for the leader's permission to start.
     Asking,
 }
 
@@ -67,7 +69,7 @@ enum Report {
     Refused(String),
 }
 
-/// The attempts that this worker holds, and its slots.
+/// This worker's slots, and all its attempts whose end the leader has not recorded yet.
 #[derive(Debug, Default)]
 pub(crate) struct HeldAttempts {
     entries: BTreeMap<AttemptToken, Entry>,
@@ -76,26 +78,28 @@ pub(crate) struct HeldAttempts {
     settled: CompletedTokens,
     slots: usize,
     prefetch: usize,
-    /// Attempts that have a slot.
+    /// Number of attempts that occupy a slot.
     busy: usize,
     running: usize,
     detached: usize,
-    /// No attempt has to be stopped before the worker is without contact for this long.
+    /// How long the worker can be without contact with the leader before it may have to stop one of its running attempts.
     next_stop: Option<Duration>,
     draining: bool,
-    /// Nothing starts any more, and reports no longer wait for the journal.
+    /// Whether a journal write has failed. If so, no more attempts start, and reports are sent without being written to the journal first.
     journal_failed: bool,
-    /// The attempts belong to another worker. Their end is not reported.
+    /// Whether the leader has rejected the journal, so that these attempts no longer count as this worker's. Their results are then not
+    /// reported.
     disowned: bool,
-    /// Attempts that may need a message to the leader. The message is chosen from their state when it is sent.
+    /// Attempts about which the worker may have to send the leader a message. Which message is sent depends on the attempt's state at the
+    /// time of sending.
     pub(crate) untold: BTreeSet<AttemptToken>,
-    /// Commands that the host has not taken yet.
+    /// Commands that the host, the program that drives the engine, has not fetched yet.
     pub(crate) orders: Vec<EngineCommand>,
 }
 
 impl HeldAttempts {
-    /// Returns the table of a worker that starts. It reports what had ended or was refused. Attempts that had started are lost, because
-    /// nothing remains that could tell how they ended, unless the worker adopts them.
+    /// Rebuilds the attempts from the journal when the worker starts. Attempts that had ended or were refused are reported again. Attempts
+    /// that were running continue if the worker adopts them. Otherwise they are reported as lost, because their outcome is unknown.
     pub(crate) fn recover(slots: u32, prefetch: u32, recovered: RecoveredState) -> Self {
         let mut held = Self {
             slots: slots as usize,
@@ -130,7 +134,7 @@ impl HeldAttempts {
         self.entries.is_empty()
     }
 
-    /// Whether the leader has recorded all attempts but the detached ones.
+    /// Whether the leader has recorded the end of every attempt. Detached attempts, which keep running without the worker, do not count.
     pub(crate) fn is_all_recorded(&self) -> bool {
         self.entries.len() == self.detached
     }
@@ -159,7 +163,7 @@ impl HeldAttempts {
         self.journal_failed
     }
 
-    /// Whether the token, if it is held, belongs to this run.
+    /// Returns `true` unless this worker holds the attempt `token` for a run other than `id`.
     pub(crate) fn token_matches_run(&self, id: RunId, token: AttemptToken) -> bool {
         let other = self.entries.get(&token).map(|entry| entry.id).filter(|held| *held != id);
         if let Some(held) = other {
@@ -177,10 +181,10 @@ impl HeldAttempts {
         self.entries.insert(token, Entry { id, state, told });
     }
 
-    /// Takes a `Run`. A token is started once in the worker's life, however often it comes.
+    /// Handles a `Run` message from the leader. The worker starts each attempt token at most once, even if the message is repeated.
     pub(crate) fn on_run(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
         if self.entries.contains_key(&token) {
-            // The reply may have been lost.
+            // The attempt is already known. Reply again, because the first reply may have been lost.
             self.untold.insert(token);
             return;
         }
@@ -205,7 +209,7 @@ impl HeldAttempts {
         self.refuse_unknown(id, token, refusal);
     }
 
-    /// Refuses an attempt that is not in the table.
+    /// Refuses an attempt that is not yet in `entries`.
     fn refuse_unknown(&mut self, id: RunId, token: AttemptToken, reason: &str) {
         if self.entries.len() >= ENTRIES_MAX {
             return tracing::warn!(run = %id, attempt = %token, "message ignored: too many attempts are not recorded");
@@ -213,7 +217,8 @@ impl HeldAttempts {
         self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
 
-    /// Notes the end or the refusal of an attempt. It is reported once it is on disk, or at once if the journal cannot be written.
+    /// Stores the report for an attempt that has ended or was refused. The report is sent once its journal record is on disk, or at once if
+    /// the journal has failed.
     fn queue_report(&mut self, run: RunId, token: AttemptToken, report: Report) {
         if self.journal_failed {
             self.untold.insert(token);
@@ -227,7 +232,8 @@ impl HeldAttempts {
         self.insert(run, token, State::Over { report, written });
     }
 
-    /// Gives slots to attempts that wait, and writes that they start. Only with good contact.
+    /// Gives free slots to waiting attempts, and writes a `Started` record for each of them. Call it only if the worker has recently been
+    /// in contact with the leader.
     pub(crate) fn assign_free_slots(&mut self) {
         while self.busy < self.slots
             && let Some(token) = self.waiting.pop_front()
@@ -242,9 +248,10 @@ impl HeldAttempts {
         }
     }
 
-    /// Takes the next step of an attempt whose record is on disk.
+    /// Advances an attempt after its journal record has reached the disk.
     ///
-    /// Without good contact nothing starts. The attempt is refused instead, and the refusal is written after the start.
+    /// If contact with the leader is not recent, the attempt is refused instead of started. The journal then has a `Refused` record after
+    /// the `Started` record.
     pub(crate) fn on_journal_record_written(&mut self, mark: AwaitedRecord, has_good_contact: bool) {
         let (AwaitedRecord::Started(token) | AwaitedRecord::Over(token)) = mark;
         let Some(entry) = self.entries.get_mut(&token) else {
@@ -269,25 +276,26 @@ impl HeldAttempts {
         }
     }
 
-    /// The leader permits the start of an attempt.
+    /// Handles the leader's permission to start an attempt.
     ///
-    /// Without good contact the permission may be old, but it is still a committed fact: the attempt is refused, not started.
+    /// If contact with the leader is not recent, the permission may be stale, so the attempt does not start. The worker reports a refusal
+    /// instead, because the leader has already committed the permission.
     pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
         match self.state(token) {
             Some(State::Coming { step: StartPrecondition::Asking, .. }) if has_good_contact => self.start(token),
             Some(State::Coming { step: StartPrecondition::Asking, .. }) => self.refuse(token, NO_CONTACT_REASON),
-            // It was refused or has ended, and the leader has not heard of it.
+            // Send the report again: the attempt was refused or has ended, but the leader does not know that yet.
             _ => drop(self.untold.insert(token)),
         }
     }
 
-    /// Starts an attempt. From here on its token is used, whatever happens.
+    /// Starts an attempt. After this call, no attempt with the same attempt token can ever start again.
     fn start(&mut self, token: AttemptToken) {
         let Some(State::Coming { run, .. }) = self.state(token) else {
             return;
         };
-        // An attempt that another worker can reattach to gets a lease even with at-most-once delivery. This worker must let go of it in
-        // time, or it would mistake the takeover for a cancellation.
+        // If another worker can reattach to the attempt, give it a lease even with at-most-once delivery. The lease makes this worker
+        // release the attempt before the other worker reattaches. Otherwise this worker would mistake the takeover for a cancellation.
         let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_reattach).then(|| lease_from_wire(run));
         let running = self.begin_running(lease);
         if let Some(entry) = self.entries.get_mut(&token)
@@ -306,7 +314,8 @@ impl HeldAttempts {
         State::Running { lease, stopped }
     }
 
-    /// The worker has let go of a running attempt. It keeps its slot, and is named in Hello.
+    /// Marks a running attempt as detached, which means that it continues without the worker. The attempt keeps its slot, and is still
+    /// listed in `Hello`.
     pub(crate) fn detach_running_attempt(&mut self, token: AttemptToken) {
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Running { .. } = entry.state
@@ -317,7 +326,7 @@ impl HeldAttempts {
         }
     }
 
-    /// An attempt has ended.
+    /// Handles the end of a running attempt, and frees its slot.
     pub(crate) fn on_ended(&mut self, token: AttemptToken, result: RunResult) {
         let Some(&Entry { id, state: State::Running { .. }, .. }) = self.entries.get(&token) else { return };
         self.busy -= 1;
@@ -329,7 +338,7 @@ impl HeldAttempts {
         }
     }
 
-    /// Refuses an attempt that has not started. It never will.
+    /// Refuses an attempt that has not started, so that it never starts.
     fn refuse(&mut self, token: AttemptToken, reason: &str) {
         let Some(&Entry { id, state: State::Coming { step, .. }, .. }) = self.entries.get(&token) else { return };
         match step {
@@ -339,7 +348,8 @@ impl HeldAttempts {
         self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
 
-    /// Ends an attempt for good. One that has not arrived will not start if it comes later.
+    /// Handles the leader's request to kill an attempt. If the attempt's `Run` message has not arrived yet, the attempt is refused in
+    /// advance, so that it cannot start later.
     pub(crate) fn kill(&mut self, id: RunId, token: AttemptToken) {
         match self.state(token) {
             Some(State::Over { .. }) => drop(self.untold.insert(token)),
@@ -359,7 +369,8 @@ impl HeldAttempts {
         }
     }
 
-    /// The end of an attempt is committed. The attempt is forgotten, but its token is remembered.
+    /// Handles the leader's confirmation that an attempt's end is committed. The worker forgets the attempt, but remembers the attempt
+    /// token so that the attempt cannot start again.
     pub(crate) fn on_result_committed(&mut self, token: AttemptToken) {
         match self.state(token) {
             Some(State::Over { .. }) => {
@@ -368,7 +379,8 @@ impl HeldAttempts {
                     self.orders.push(EngineCommand::Write(Record::Recorded { token }));
                 }
             }
-            // The leader has recorded an end although the attempt is still active here, so it no longer belongs to this worker.
+            // The attempt is still active here, but the leader has already recorded its end. Stop it, because it no longer belongs to this
+            // worker.
             Some(_) => self.stop_or_refuse(token),
             None => {}
         }
@@ -379,7 +391,7 @@ impl HeldAttempts {
         self.settled.insert(token);
     }
 
-    /// Stops the attempts whose leases are about to end, after this time without contact.
+    /// Stops the attempts whose leases are about to expire. `silence` is the time since the last contact with the leader.
     pub(crate) fn stop_attempts_with_expiring_leases(&mut self, silence: Duration) {
         if self.next_stop.is_none_or(|next| silence < next) {
             return;
@@ -404,12 +416,12 @@ impl HeldAttempts {
         }
     }
 
-    /// The session is given up: what has not started is refused.
+    /// Handles the loss of the session by refusing all attempts that have not started.
     pub(crate) fn on_session_lost(&mut self) {
         self.refuse_waiting(NO_CONTACT_REASON);
     }
 
-    /// Tells all attempts to end because the worker leaves.
+    /// Asks all running attempts to stop, because the worker is shutting down.
     pub(crate) fn stop_all(&mut self) {
         self.stop(StopUrgency::Terminate, StopCause::Leaving);
     }
@@ -432,15 +444,17 @@ impl HeldAttempts {
         }
     }
 
-    /// Takes no new attempts, and refuses those that have not started.
+    /// Stops accepting new attempts, and refuses the attempts that have not started yet.
     pub(crate) fn drain(&mut self) {
         self.draining = true;
         self.refuse_waiting("the worker is leaving");
     }
 
-    /// The journal cannot be written any more: nothing starts, and what is over is reported without it.
+    /// Handles a journal that can no longer be written. No more attempts start, and results and refusals are reported without a journal
+    /// record.
     ///
-    /// Such a report is harmless. If the worker restarts before it is recorded, it reports less.
+    /// Reporting without a journal record is safe. At worst, the worker restarts before the leader has recorded the report, and can then
+    /// tell the leader less about the attempt.
     pub(crate) fn on_journal_failed(&mut self) {
         self.journal_failed = true;
         for (token, entry) in &mut self.entries {
@@ -452,7 +466,7 @@ impl HeldAttempts {
         self.refuse_waiting("the worker cannot write its journal");
     }
 
-    /// The attempts belong to another worker: what runs is killed, and nothing is reported.
+    /// Gives up all attempts, because they no longer count as this worker's. Running attempts are killed, and no results are reported.
     pub(crate) fn abandon_all_attempts(&mut self) {
         self.disowned = true;
         self.stop(StopUrgency::Kill, StopCause::Cancelled);
@@ -465,12 +479,13 @@ impl HeldAttempts {
         self.detached = 0;
     }
 
-    /// A new journal has begun after [`abandon_all_attempts`](Self::abandon_all_attempts).
+    /// Resumes reporting results once a new journal exists. [`abandon_all_attempts`](Self::abandon_all_attempts) had turned reporting off.
     pub(crate) fn on_journal_renewed(&mut self) {
         self.disowned = false;
     }
 
-    /// Returns the attempts for Hello. If there are too many, refused ones are left out: the leader sends their `Run` again.
+    /// Returns the attempts to list in `Hello`. If there are too many, refused attempts are left out. That is safe, because the leader then
+    /// sends their `Run` messages again.
     pub(crate) fn attempts_for_hello(&self) -> Vec<pb::Attempt> {
         let is_refused = |entry: &Entry| matches!(entry.state, State::Over { report: Report::Refused(_), .. });
         let (refused, others): (Vec<_>, Vec<_>) = self.entries.iter().partition(|(_, entry)| is_refused(entry));
@@ -478,7 +493,7 @@ impl HeldAttempts {
         all.map(|(token, entry)| attempt_to_wire(entry.id, *token)).collect()
     }
 
-    /// Queues everything that the leader has not answered and was not told since `before`.
+    /// Queues the unanswered reports and start requests that have not been sent since the time `before`.
     pub(crate) fn requeue_unanswered(&mut self, before: Duration) {
         for (token, entry) in &self.entries {
             let waits = match &entry.state {
@@ -492,7 +507,7 @@ impl HeldAttempts {
         }
     }
 
-    /// Adds what the leader is to be told about an attempt. Returns its approximate size in bytes.
+    /// Adds an attempt's pending report or start request to `batch`. Returns the approximate number of bytes added.
     pub(crate) fn add_to_batch(&mut self, token: AttemptToken, now: Duration, batch: &mut pb::FromWorker) -> usize {
         let Some(entry) = self.entries.get_mut(&token) else {
             return 0;

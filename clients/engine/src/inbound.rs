@@ -8,15 +8,15 @@ use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, journal_
 use sched_proto::worker as pb;
 use std::time::Duration;
 
-/// Accepted leases. Outside of this range something is wrong, and the nearest bound is used.
+/// Shortest and longest session lease that the worker accepts. A lease outside this range indicates an error, and is clamped to the range.
 const LEASE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
 /// Shortest interval between heartbeats. The longest is a fifth of the lease.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Longest pause after the leader has rejected the worker. It also applies if the leader names no delay.
+/// Maximum delay before reconnecting after the leader has rejected the worker. It is also the default if the leader specifies no delay.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Engine {
-    /// Introduces the worker on a new connection. Contact counts from here, if the leader answers.
+    /// Sends `Hello` on a new connection. If the leader replies, the session's lease counts from this moment.
     pub(crate) fn send_hello(&mut self) {
         let LeaderStreamState::Dialing { address } = &self.stream else {
             return;
@@ -79,7 +79,7 @@ impl Engine {
         }
     }
 
-    /// Returns the valid attempts of a message.
+    /// Decodes the attempts that a message from the leader lists, and skips the invalid ones.
     fn valid_attempts(&self, attempts: &[pb::Attempt]) -> Vec<(RunId, AttemptToken)> {
         let read = |attempt| match attempt_from_wire(Some(attempt)) {
             Ok((id, token)) => self.held.token_matches_run(id, token).then_some((id, token)),

@@ -1,8 +1,8 @@
 //! The worker's side of the protocol as a state machine: no clock, no network, no disk, no processes.
 //!
-//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_commands`] returns what is to be done about it, in order, and
-//! [`Engine::next_message`] what is to be told to the leader. `docs/contributing/protocol.md` says what a worker promises; `testscripts/`
-//! shows how the engine keeps it.
+//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_commands`] returns the commands that the caller must execute, in
+//! order. [`Engine::next_message`] returns the next message to send to the leader. `docs/contributing/protocol.md` says what a worker
+//! promises; `testscripts/` shows how the engine keeps these promises.
 //!
 //! ```text
 //!   messages, time, journal, ends of attempts  ->  Engine  ->  messages, records to write, starts, stops
@@ -13,7 +13,7 @@
 //! - `timers.rs`: contact, dialling, heartbeats, repeats, leaving
 //! - `outbox.rs`: messages to the leader
 //!
-//! Four programs drive the engine: the nodes' own worker and the stand-alone one (`sched-worker`), the SDK for remote workers
+//! Four programs drive the engine: the nodes' own worker and the stand-alone worker (`sched-worker`), the SDK for remote workers
 //! (`sched-client`), and the simulation.
 #![forbid(unsafe_code)]
 
@@ -39,108 +39,112 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use timers::Timers;
 
-/// Who the worker is.
+/// The worker's name, capacity and other settings.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Its name, unique in the cluster.
+    /// The worker's name, unique in the cluster.
     pub name: String,
-    /// The node that it is part of.
+    /// The node that this worker is built into, or `None` for a separate worker.
     pub node: Option<NodeId>,
-    /// Attempts that it runs at once.
+    /// Maximum number of attempts that the worker runs at the same time.
     pub slots: u32,
-    /// Attempts that it asks for in addition. They wait for a slot.
+    /// Number of attempts that the worker requests in addition to `slots`. They wait on the worker until a slot is free.
     pub prefetch: u32,
-    /// Labels for tasks to select by.
+    /// Labels by which tasks select this worker.
     pub labels: BTreeMap<String, String>,
-    /// The queues that it serves; none for runs that belong to no queue.
+    /// The queues that the worker serves. If the set is empty, the worker takes the runs that belong to no queue.
     pub queues: BTreeSet<String>,
     /// Whether the worker takes only runs that require at least one of its labels.
     pub dedicated: bool,
-    /// Whether the cluster forgets the worker when its session ends, so that tasks for each worker do not wait for it.
+    /// Whether the cluster forgets the worker when its session ends, so that tasks that run on every worker do not wait for this worker.
     pub temporary: bool,
-    /// Factor for the pauses before it dials again, 0.5 to 1. Random, so that workers that lost the same leader do not dial in step.
+    /// Random factor from 0.5 to 1 that scales the delays before reconnecting. It keeps workers that lost the same leader from all
+    /// reconnecting at once.
     pub pause_factor: f64,
 }
 
-/// What the leader is told about the journal.
+/// Information about the worker's journal that is sent to the leader.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct JournalInfo {
-    /// Its number: 128 random bits.
+    /// The journal's id: 128 random bits.
     pub id: u128,
-    /// Where it ends on disk; nothing for a journal in memory.
+    /// The position of the journal's end on disk, or `None` for an in-memory journal.
     pub position: Option<JournalPosition>,
-    /// The random numbers of session openings on disk: the last one that a leader has accepted, and all later ones.
+    /// The nonces that the worker has stored on disk for its requests to open a session. The list has the last nonce that a leader
+    /// accepted, and all later nonces.
     pub openings: Vec<u64>,
 }
 
-/// Something that has happened.
+/// An input to the engine.
 #[derive(Debug)]
 pub enum Event {
     /// Time has passed.
     Tick,
-    /// These nodes know where the leader is, or one of them is the leader.
+    /// New addresses of nodes to connect to. Either one of these nodes is the leader, or they can redirect the worker to the leader.
     Nodes(Vec<String>),
-    /// The connection of [`EngineCommand::Dial`] is there.
+    /// The connection that [`EngineCommand::Dial`] requested is established.
     Connected,
     /// The leader has sent a message.
     Message(Box<pb::ToWorker>),
     /// The connection could not be made, or has ended.
     Disconnected(String),
-    /// Records are on disk.
+    /// These journal records have reached the disk.
     Written(Vec<AwaitedRecord>, JournalInfo),
     /// The journal cannot be written any more.
     JournalFailed(String),
-    /// The new journal of [`EngineCommand::Renew`] is there.
+    /// The new journal that [`EngineCommand::Renew`] requested is ready.
     Renewed(JournalInfo),
     /// An attempt has ended.
     Ended(AttemptToken, RunResult),
-    /// The worker is leaving, and has let go of a running attempt that survives it. Nothing is written or reported.
+    /// The worker is shutting down, and has detached from an attempt that keeps running without it. The engine writes no record and sends
+    /// no report for this event.
     Detached(AttemptToken),
-    /// The worker is to leave. What runs may continue for this long.
+    /// The worker must shut down. Running attempts may continue for the given time.
     Leave(Duration),
 }
 
-/// Something to be done. Orders are carried out in order.
+/// An action that the engine asks its host program to perform. The host must execute the commands in order.
 #[derive(Debug)]
 pub enum EngineCommand {
-    /// Connects to a node, and answers [`Event::Connected`].
+    /// Connect to this node, and then pass [`Event::Connected`] to the engine.
     Dial(String),
-    /// Opens the stream with this message.
+    /// Open the stream to the leader, with this message as the first message.
     Hello(Box<pb::Hello>),
-    /// Ends the stream or the attempt to connect. Everything that belongs to it is of no use any more.
+    /// Close the stream, or abort the connection attempt. Any pending messages and events of that connection are obsolete.
     HangUp,
-    /// Writes a record, and answers [`Event::Written`] if the record has a [`AwaitedRecord`].
+    /// Write a record to the journal. If the record has an [`AwaitedRecord`], pass [`Event::Written`] to the engine once the record is on
+    /// disk.
     Write(Record),
-    /// Records that the leader has accepted the journal's newest opening number. The next session needs a new number.
+    /// Record in the journal that the leader has accepted the newest nonce for opening a session. The next session needs a new nonce.
     Opened,
-    /// Begins the journal of a new worker, and answers [`Event::Renewed`].
+    /// Start a new journal, as a new worker would, and then pass [`Event::Renewed`] to the engine.
     Renew,
-    /// Starts an attempt, and answers [`Event::Ended`].
+    /// Start an attempt, and pass [`Event::Ended`] to the engine when the attempt ends.
     Start(AttemptToken, Box<pb::Run>),
-    /// Tells a started attempt to end. May be repeated, and raised from asking to killing.
+    /// Stop a running attempt. The engine may repeat this command, and may escalate it from `Terminate` to `Kill`.
     Stop(AttemptToken, StopUrgency, StopCause),
 }
 
-/// The worker as seen from outside.
+/// A summary of the worker's state, for status pages and metrics.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Status {
-    /// The leader that has welcomed it.
+    /// Address of the leader, if the worker has an open stream to it.
     pub leader: Option<String>,
-    /// Its session.
+    /// The worker's current session.
     pub session: Option<SessionId>,
-    /// The cluster's id, as the last leader has said.
+    /// The cluster's id, as reported by the most recent leader.
     pub cluster: Option<String>,
-    /// Attempts that run.
+    /// Number of running attempts.
     pub running: usize,
-    /// Attempts that wait for a slot or for contact.
+    /// Number of attempts that wait for a free slot or for contact with the leader.
     pub waiting: usize,
-    /// Attempts that have ended or were refused, and are not recorded yet.
+    /// Number of ended or refused attempts that the leader has not recorded yet.
     pub unrecorded: usize,
-    /// Whether it takes no new attempts because it is leaving.
+    /// Whether the worker is shutting down and accepts no new attempts.
     pub draining: bool,
 }
 
-/// Where the stream to the leader stands.
+/// State of the stream to the leader.
 #[derive(Debug)]
 enum LeaderStreamState {
     /// There is no stream. The worker dials again at this time.
@@ -148,7 +152,7 @@ enum LeaderStreamState {
     Dialing {
         address: String,
     },
-    /// Hello was sent, and must be answered in time.
+    /// The worker has sent `Hello`, and waits for the leader's reply until a timeout.
     Opening {
         address: String,
         sent: Duration,
@@ -173,9 +177,9 @@ impl LeaderStreamState {
 /// Progress of replacing a journal that the leader has rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum JournalRenewalStage {
-    /// Attempts of the old journal still run.
+    /// The engine waits until the attempts that were started under the old journal have ended.
     Ending,
-    /// The new journal was ordered.
+    /// The engine has asked its host for a new journal, and waits for it.
     Ordered,
 }
 
@@ -185,7 +189,8 @@ pub struct Engine {
     identity: Identity,
     /// The time of the current event, since boot.
     now: Duration,
-    /// When the worker started. Until its first contact, the leases of the attempts that it adopts count from here.
+    /// The worker's start time. The worker may have adopted attempts from before a restart. Their leases are measured from this time until
+    /// the worker first reaches the leader.
     started: Duration,
     stream: LeaderStreamState,
     nodes: LeaderCandidates,
@@ -200,18 +205,18 @@ pub struct Engine {
     timers: Timers,
     /// A heartbeat is due.
     heartbeat: bool,
-    /// The leader is to be told that the worker leaves.
+    /// Whether the worker still has to tell the leader that it is shutting down.
     goodbye: bool,
 }
 
-/// Where the leader may be.
+/// Addresses of the nodes to try when looking for the leader.
 #[derive(Debug, Default)]
 struct LeaderCandidates {
     all: Vec<String>,
     next: usize,
-    /// Where a node said that the leader is, or where it was last. Tried first.
+    /// The address to try first. It comes from a redirect, or is the last known leader's address.
     hint: Option<String>,
-    /// The leader that fell silent. Others are asked first.
+    /// Address of the leader that stopped replying. Other nodes are tried first.
     silent: Option<String>,
 }
 
@@ -230,7 +235,7 @@ impl LeaderCandidates {
 }
 
 impl Engine {
-    /// Returns the engine of a worker that starts at `now`, with what its journal says.
+    /// Creates the engine for a worker that starts at `now`, from the state that was recovered from its journal.
     pub fn new(identity: Identity, journal: JournalInfo, recovered: RecoveredState, now: Duration) -> Self {
         Self {
             held: HeldAttempts::recover(identity.slots, identity.prefetch, recovered),
@@ -251,7 +256,7 @@ impl Engine {
         }
     }
 
-    /// Handles an event. `now` is the time since boot, including suspension.
+    /// Handles an event. `now` is the time since boot, including any time that the machine was suspended.
     pub fn handle(&mut self, event: Event, now: Duration) {
         self.now = now;
         match event {
@@ -284,8 +289,8 @@ impl Engine {
         std::mem::take(&mut self.held.orders)
     }
 
-    /// Returns when the last acknowledged heartbeat was sent, and the length of the session's lease. It stays after the session is given
-    /// up.
+    /// Returns the send time of the last acknowledged heartbeat, and the length of the session's lease. Both values remain available after
+    /// the worker has given up the session.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         self.contact.lease()
     }
@@ -312,7 +317,7 @@ impl Engine {
         self.held.orders.push(order);
     }
 
-    /// Returns the time from which the leases of attempts count.
+    /// Returns the time from which the attempts' leases are measured.
     fn last_contact(&self) -> Duration {
         self.contact.lease().map_or(self.started, |(sent, _)| sent)
     }

@@ -1,4 +1,4 @@
-//! Messages to the leader. Under load they are few and large; otherwise everything is sent at once.
+//! Builds the messages to the leader. Under load, reports are batched into a few large messages. Otherwise each report is sent immediately.
 
 use crate::Engine;
 use sched_core::run::RunResult;
@@ -6,14 +6,15 @@ use sched_proto::convert::worker::{journal_position_to_wire, result_to_wire};
 use sched_proto::worker as pb;
 use std::time::Duration;
 
-/// Approximate size of a message. A report has up to 32 KiB, and the leader accepts messages of 4 MiB.
+/// Approximate maximum size of a message to the leader. For comparison, one attempt's report takes up to 32 KiB, and the leader accepts
+/// messages of up to 4 MiB.
 const BATCH_BYTES: usize = 1024 * 1024;
-/// Size that every attempt in a message counts for at least, so that a message has at most 2048 of them.
+/// When the size of a message is calculated, each attempt counts as at least this many bytes. This limits a message to 2048 attempts.
 pub(crate) const BYTES_PER_ATTEMPT_MIN: usize = 512;
 
 impl Engine {
-    /// Returns the next message for the open stream, or `None` if there is nothing to say. Call it when the message can be sent, because
-    /// contact counts from here.
+    /// Returns the next message for the open stream, or `None` if there is nothing to send. Call it only when the message can be sent at
+    /// once, because `now` is recorded as the heartbeat's send time.
     pub fn next_message(&mut self, now: Duration) -> Option<pb::FromWorker> {
         if !self.is_stream_open() {
             return None;
@@ -25,7 +26,7 @@ impl Engine {
         {
             bytes += self.held.add_to_batch(token, now, &mut batch);
         }
-        // The goodbye is sent only after all reports.
+        // Send the `Goodbye` message only after all reports have been sent.
         if self.held.untold.is_empty() && std::mem::take(&mut self.goodbye) {
             batch.goodbye = Some(pb::Goodbye { reason: "draining".to_owned(), ..pb::Goodbye::default() });
         }
@@ -41,7 +42,8 @@ impl Engine {
         Some(batch)
     }
 
-    /// Returns the last message of a worker that leaves and holds only detached attempts. The leader ends the stream after it.
+    /// Returns the final `Goodbye` message for a worker that shuts down. The leader closes the stream after this message. Returns `None` if
+    /// no stream is open, or if the worker still has attempts. Detached attempts do not count, because they continue without the worker.
     pub fn final_shutdown_message(&self) -> Option<pb::FromWorker> {
         let goodbye = pb::Goodbye { empty: true, reason: String::new(), kept: self.held.attempts_for_hello() };
         (self.is_stream_open() && self.held.is_all_recorded())

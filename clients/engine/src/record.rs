@@ -1,7 +1,7 @@
-//! What a worker writes to its journal.
+//! The records that a worker writes to its journal.
 //!
-//! The records let a restarted worker know which attempts may have started, so that it starts none twice. The host decides how to store
-//! them.
+//! They tell a restarted worker which attempts may have started, so that it never starts an attempt twice. The program that drives the
+//! engine decides how to store the records.
 
 use sched_core::run::RunResult;
 use sched_core::{AttemptToken, RunId, Timestamp};
@@ -10,17 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A record of the journal. The order of the variants is on disk: append new ones.
+/// A journal record. The order of the variants is part of the on-disk format, so add new variants only at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Record {
-    /// `S`: from here on the attempt may have started, whatever happens.
+    /// Record `S`, written just before an attempt starts. Once it is on disk, the worker must assume that the attempt may have started.
     Started {
         /// The run.
         run: RunId,
         /// The attempt.
         token: AttemptToken,
     },
-    /// `X`: the attempt has ended.
+    /// Record `X`: the attempt has ended.
     Ended {
         /// The run.
         run: RunId,
@@ -29,13 +29,13 @@ pub enum Record {
         /// Its result.
         result: Arc<RunResult>,
     },
-    /// `R`: the attempt has not started and never will.
+    /// Record `R`: the worker has refused the attempt, so the attempt has not started and never will.
     Refused {
         /// The run.
         run: RunId,
         /// The attempt.
         token: AttemptToken,
-        /// For operators.
+        /// Human-readable reason for the refusal.
         reason: String,
     },
     /// The leader has recorded the end of the attempt.
@@ -43,19 +43,19 @@ pub enum Record {
         /// The attempt.
         token: AttemptToken,
     },
-    /// A session is about to be opened under this random number.
+    /// The worker is about to request a session with this nonce.
     Opening {
-        /// The number.
+        /// The random nonce.
         number: u64,
     },
-    /// A session was opened under this number. Earlier ones are answered.
+    /// The leader has opened a session for this nonce. The worker no longer expects replies for earlier nonces.
     Opened {
-        /// The number.
+        /// The nonce that the leader accepted.
         number: u64,
     },
 }
 
-/// A record that the engine waits for.
+/// Identifies a journal record that must be on disk before the engine continues with the attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AwaitedRecord {
     /// [`Record::Started`].
@@ -65,7 +65,8 @@ pub enum AwaitedRecord {
 }
 
 impl Record {
-    /// Returns what the host reports to the engine once this record is on disk. Records that return `None` may be lost without harm.
+    /// Returns the value that the host passes to the engine once this record is on disk. Returns `None` if the engine does not wait for
+    /// this record, because losing it does no harm.
     pub fn awaited_record(&self) -> Option<AwaitedRecord> {
         match self {
             Record::Started { token, .. } => Some(AwaitedRecord::Started(*token)),
@@ -75,19 +76,19 @@ impl Record {
     }
 }
 
-/// What a journal says when its worker starts.
+/// The state that a worker reads from its journal at startup.
 #[derive(Debug)]
 pub struct RecoveredState {
-    /// The last record of each attempt whose end is not recorded.
+    /// The latest journal record for each attempt whose end the leader has not recorded yet.
     pub open: Vec<Record>,
-    /// Attempts that are recorded.
+    /// Tokens of the attempts whose end the leader has recorded.
     pub settled: BTreeSet<AttemptToken>,
     /// The largest token that was dropped from `settled`.
     pub forgotten: Option<AttemptToken>,
-    /// When the worker started. It becomes the end time of attempts that were lost in the restart.
+    /// The worker's start time. It becomes the end time of attempts that were lost in the restart.
     pub at: Timestamp,
-    /// Started attempts that went on without the worker, and that it adopts. Each has its lease, or `None` if it is never stopped
-    /// for lack of contact.
+    /// Attempts that kept running while the worker was down, and that the worker now adopts. The value is the attempt's lease, or `None` if
+    /// the attempt keeps running even without contact with the leader.
     pub followed: BTreeMap<AttemptToken, Option<Duration>>,
 }
 

@@ -1,23 +1,24 @@
-//! Remembers the tokens of completed attempts, so that a repeated message cannot start one again.
+//! Remembers the tokens of completed attempts, so that a repeated message cannot start such an attempt again.
 //!
-//! Memory is bounded: the lowest tokens are dropped, and the worker refuses any attempt that is as old as a dropped one.
+//! To bound memory, the oldest tokens are dropped. The worker then refuses any attempt whose token is at least as old as a dropped token.
 
 use sched_core::AttemptToken;
 use std::collections::BTreeSet;
 
-/// Maximum number of tokens. At some thousand runs a second they cover half a minute, far longer than any message is in flight.
+/// Maximum number of attempt tokens to remember. At a few thousand runs per second, this covers half a minute, which is far longer than any
+/// message is in flight.
 const COMPLETED_TOKENS_MAX: usize = 100_000;
 
-/// Tokens that must not be started again.
+/// Tokens of completed attempts, which must not start again.
 #[derive(Debug, Default)]
 pub(crate) struct CompletedTokens {
     tokens: BTreeSet<AttemptToken>,
-    /// The highest that was forgotten.
+    /// The highest token that was dropped from `tokens` to save memory.
     forgotten: Option<AttemptToken>,
 }
 
 impl CompletedTokens {
-    /// Returns what a journal remembers.
+    /// Restores the set from the values that were read from the journal.
     pub(crate) fn recover(tokens: BTreeSet<AttemptToken>, forgotten: Option<AttemptToken>) -> Self {
         Self { tokens, forgotten }
     }
@@ -30,12 +31,12 @@ impl CompletedTokens {
         }
     }
 
-    /// Whether the token is over for certain.
+    /// Whether the attempt with this token is known to be complete.
     pub(crate) fn contains(&self, token: AttemptToken) -> bool {
         self.tokens.contains(&token)
     }
 
-    /// Whether the token may have been forgotten.
+    /// Whether the token is so old that it may have been dropped from the set.
     pub(crate) fn may_have_forgotten(&self, token: AttemptToken) -> bool {
         self.forgotten.is_some_and(|forgotten| token <= forgotten)
     }

@@ -1,31 +1,32 @@
 //! Why and how urgently an attempt is told to end.
 //!
-//! A stopped attempt has no verdict of its own, so the cause decides whether it counts as cancelled, failed or abandoned.
+//! An attempt that is stopped produces no result itself, so the cause of the stop decides whether the attempt counts as cancelled, failed
+//! or abandoned.
 
 use sched_core::run::Verdict;
 use sched_core::schedule::format_duration;
 use std::time::Duration;
 
-/// How urgently an attempt is to end.
+/// How urgently an attempt must stop.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum StopUrgency {
-    /// It continues.
+    /// The attempt keeps running.
     #[default]
     None,
-    /// It is asked to end: SIGTERM.
+    /// The attempt is asked to end, with SIGTERM.
     Terminate,
-    /// It is killed: SIGKILL to the whole process tree.
+    /// The attempt's whole process tree is killed with SIGKILL.
     Kill,
 }
 
 /// Why an attempt is told to end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StopCause {
-    /// The leader said so: the run was cancelled, or another attempt has taken its place.
+    /// The leader requested the stop, because the run was cancelled or another attempt has replaced this attempt.
     Cancelled,
-    /// It ran longer than its task allows.
+    /// The attempt exceeded its task's time limit.
     TimeLimit(Duration),
-    /// It reported no progress for as long as its task allows.
+    /// The attempt reported no progress within its task's progress timeout.
     NoProgress(Duration),
     /// The worker lost contact with the leader, so the run may start elsewhere.
     ContactLost,
@@ -34,7 +35,7 @@ pub enum StopCause {
 }
 
 impl StopCause {
-    /// Returns the reason for operators.
+    /// Returns a human-readable description of the cause.
     pub fn describe(self) -> String {
         let in_words = |limit: Duration| format_duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         match self {
@@ -50,7 +51,7 @@ impl StopCause {
         }
     }
 
-    /// Returns the verdict on an attempt that ended for this cause, without a reply of its own.
+    /// Returns the verdict for an attempt that was stopped for this cause and produced no result itself.
     pub fn verdict(self) -> Verdict {
         let reason = self.describe();
         match self {

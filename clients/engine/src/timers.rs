@@ -1,4 +1,4 @@
-//! What the passing of time causes: contact, dialling, heartbeats, repeats, leaving.
+//! The engine's timers. They detect lost contact with the leader, and drive reconnects, heartbeats, resends and shutdown.
 //!
 //! The engine has no clock. It checks all deadlines after each event, and tells the host when to wake it next.
 
@@ -6,15 +6,16 @@ use crate::contact::LeaderContactPhase;
 use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderStreamState};
 use std::time::Duration;
 
-/// Time for the leader to answer Hello: the session must be committed, also on a busy cluster.
+/// Timeout for the leader's reply to `Hello`. It must be long enough for the leader to commit the session, even on a busy cluster.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(6);
 /// Shortest and longest pause before dialling again.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// Longest pause while the lease lasts: there is a new leader within seconds, and attempts are at stake.
+/// Maximum delay before reconnecting while the session's lease is still valid. It is short, because a new leader is elected within seconds,
+/// and running attempts may be stopped if the worker reconnects too late.
 const BACKOFF_DURING_LEASE_MAX: Duration = Duration::from_millis(400);
 /// Time after which an unanswered request or report is repeated: the leader may have been unable to propose it.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for the last results to be recorded when the worker leaves.
+/// How long a worker that shuts down waits for the leader to record its last results.
 const FINAL_RESULTS_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -28,10 +29,10 @@ pub(crate) struct Timers {
 
 #[derive(Debug)]
 struct DrainState {
-    /// When the remaining attempts are told to end.
+    /// The time at which the attempts that still run are asked to stop.
     stop_at: Duration,
     stopped: bool,
-    /// When the worker stops waiting for its results to be recorded. Set once nothing runs any more.
+    /// The time at which the worker stops waiting for the leader to record its results. It is set once no attempt is running.
     gone_by: Option<Duration>,
 }
 
@@ -53,21 +54,22 @@ impl Timers {
         self.backoff = BACKOFF_RANGE.0;
     }
 
-    /// Returns the next pause before dialling. Each is longer than the one before, up to a limit.
+    /// Returns the next delay before reconnecting. The delay doubles with each call, up to `longest`.
     fn next_backoff(&mut self, longest: Duration) -> Duration {
         let pause = self.backoff.min(longest);
         self.backoff = (pause * 2).min(longest);
         pause
     }
 
-    /// Returns the pause before following a redirect. It is not zero, because two nodes may name each other.
+    /// Returns the pause before following a redirect. It is not zero, because two nodes may redirect to each other in a loop.
     pub(crate) fn redirect_backoff(&mut self) -> Duration {
         self.next_backoff(BACKOFF_RANGE.1).min(BACKOFF_RANGE.0)
     }
 }
 
 impl Engine {
-    /// Returns the time at which [`Event::Tick`](crate::Event::Tick) has an effect, if nothing happens before.
+    /// Returns the time of the engine's next deadline. The host must pass an [`Event::Tick`](crate::Event::Tick) at that time, unless
+    /// another event comes first.
     pub fn wake_at(&self) -> Duration {
         let leaving = self.timers.leaving.as_ref();
         let stream = match &self.stream {
@@ -89,7 +91,7 @@ impl Engine {
         all.min().unwrap_or(Duration::MAX)
     }
 
-    /// Does what is due.
+    /// Checks all deadlines, and performs the actions that are due.
     pub(crate) fn run_timers(&mut self) {
         let now = self.now;
         self.update_contact_phase();
@@ -121,7 +123,8 @@ impl Engine {
         }
     }
 
-    /// Acts on a change of contact.
+    /// Recomputes the `LeaderContactPhase`, which depends on how long the leader has been silent. If the leader has been silent for too
+    /// long, reconnects or gives up the session.
     fn update_contact_phase(&mut self) {
         let phase = self.contact.phase(self.now);
         let before = std::mem::replace(&mut self.phase, phase);
@@ -130,8 +133,8 @@ impl Engine {
         }
         tracing::info!(worker = self.identity.name, ?before, now = ?phase, "contact with the leader");
         let silent = self.stream.address().map(str::to_owned);
-        // The leader may have been cut off, or be frozen, while the stream is open. If there are other nodes to ask, they are asked while
-        // there is still time for attempts to continue.
+        // The stream can stay open although the leader is cut off or frozen. If other nodes are known, try them early, before running
+        // attempts have to be stopped.
         let is_useless =
             phase >= LeaderContactPhase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
         if phase > before && is_useless && self.is_stream_open() {
@@ -157,7 +160,7 @@ impl Engine {
         };
     }
 
-    /// Ends the stream, and dials again after a pause. Without one, the pause grows with each failure.
+    /// Closes the stream, and reconnects after `pause`. If `pause` is `None`, the delay grows with each failure.
     pub(crate) fn disconnect(&mut self, reason: &str, pause: Option<Duration>) {
         let Some(address) = self.stream.address() else { return };
         let (worker, was_open) = (&self.identity.name, self.is_stream_open());
@@ -169,22 +172,23 @@ impl Engine {
         let longest = if self.phase < LeaderContactPhase::GivenUp { BACKOFF_DURING_LEASE_MAX } else { BACKOFF_RANGE.1 };
         let pause = pause.unwrap_or_else(|| self.timers.next_backoff(longest).mul_f64(self.identity.pause_factor));
         self.stream = LeaderStreamState::Idle(self.now + pause);
-        // Everything that is unanswered is told again after the next Welcome.
+        // Drop the pending messages, because all unanswered reports and requests are sent again after the next `Welcome`.
         self.held.untold.clear();
         self.heartbeat = false;
         self.goodbye = false;
         self.push_command(EngineCommand::HangUp);
     }
 
-    /// Other nodes are known, for example because another one leads.
+    /// Handles a new list of node addresses, for example after a leader change.
     pub(crate) fn on_node_addresses_changed(&mut self, nodes: Vec<String>) {
         if nodes.is_empty() {
-            // The old leader may still be there.
+            // Keep the old addresses, because the old leader may still be reachable.
             return;
         }
         self.nodes.all = nodes;
         self.nodes.hint = None;
-        // A new leader refuses workers until it may act. Earlier failures say nothing about it.
+        // Reset the backoff, because earlier failures do not apply to a new leader. Quick retries matter, because a new leader rejects
+        // workers until it is ready.
         self.timers.backoff = BACKOFF_RANGE.0;
         match self.stream.address() {
             Some(address) if self.nodes.all.iter().any(|node| node == address) => {}
@@ -193,7 +197,7 @@ impl Engine {
         }
     }
 
-    /// Begins to leave, or shortens the time to do so.
+    /// Begins the shutdown, and gives running attempts `timeout` to finish. A repeated call can only move that deadline earlier.
     pub(crate) fn on_shutdown_requested(&mut self, timeout: Duration) {
         let stop_at = self.now.saturating_add(timeout);
         if let Some(leaving) = &mut self.timers.leaving {
@@ -220,7 +224,8 @@ impl Engine {
         }
     }
 
-    /// Whether the worker has left: nothing runs any more, and all results are recorded or given up.
+    /// Whether the shutdown is complete. All attempts must have ended. The leader must also have recorded their results, unless the wait
+    /// for the leader has timed out.
     pub fn is_shutdown_complete(&self) -> bool {
         let Some(leaving) = &self.timers.leaving else {
             return false;

@@ -1,4 +1,4 @@
-//! A leader's end of the streams of workers, in the hands of a test.
+//! A fake leader that lets a test control the leader's side of each worker stream.
 
 use sched_core::ids::{AttemptToken, RunId};
 use sched_proto::convert::worker::attempt_to_wire;
@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Nothing a test waits for takes this long.
+/// Timeout for every wait in this module. A passing test never reaches it.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node that workers dial. Dropping it stops it.
+/// A fake leader that workers connect to. Its server stops when this value is dropped.
 #[derive(Debug)]
 pub struct FakeLeader {
     address: SocketAddr,
@@ -23,23 +23,23 @@ pub struct FakeLeader {
     server: tokio::task::JoinHandle<()>,
 }
 
-/// One stream of a worker. Dropping it ends it.
+/// The leader's side of one worker's stream. The stream closes when this value is dropped.
 #[derive(Debug)]
 pub struct WorkerStream {
     /// The worker's first message.
     pub hello: pb::Hello,
     inbound: Streaming<FromWorker>,
     outbound: mpsc::Sender<Result<ToWorker, Status>>,
-    /// Heartbeats are acknowledged as they come.
+    /// Whether heartbeats are acknowledged automatically when they are read.
     pub acknowledges: bool,
 }
 
 impl FakeLeader {
-    /// Starts one on the loopback device.
+    /// Starts a fake leader on the loopback interface.
     ///
     /// # Panics
     ///
-    /// When the loopback device takes no listener.
+    /// Panics if it cannot listen on a loopback port.
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port on the loopback device");
         let address = listener.local_addr().expect("the address just bound");
@@ -54,7 +54,7 @@ impl FakeLeader {
         Self { address, streams, server }
     }
 
-    /// Returns its address, `host:port`.
+    /// Returns the fake leader's address as `host:port`.
     pub fn address(&self) -> String {
         self.address.to_string()
     }
@@ -63,17 +63,17 @@ impl FakeLeader {
     ///
     /// # Panics
     ///
-    /// When none does in time.
+    /// Panics if no worker connects before the timeout.
     pub async fn accept(&mut self) -> WorkerStream {
         let stream = timeout(WAIT_TIMEOUT, self.streams.recv()).await;
         stream.expect("a worker dials in time").expect("the server runs")
     }
 
-    /// Waits for a worker to dial, and welcomes it with this lease. It continues everything that it holds.
+    /// Waits for a worker to connect, and sends it a `Welcome` with this lease. The worker keeps all its current attempts.
     ///
     /// # Panics
     ///
-    /// When none does in time.
+    /// Panics if no worker connects before the timeout.
     pub async fn accept_and_welcome_worker(&mut self, lease: Duration) -> WorkerStream {
         let stream = self.accept().await;
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
@@ -96,7 +96,7 @@ impl Drop for FakeLeader {
 }
 
 impl WorkerStream {
-    /// Sends a batch; a worker that has gone does not receive it.
+    /// Sends a message to the worker. If the worker has disconnected, the message is dropped silently.
     pub async fn send(&self, message: ToWorker) {
         let _ = self.outbound.send(Ok(message)).await;
     }
@@ -116,11 +116,11 @@ impl WorkerStream {
         self.send(ToWorker { kills: vec![attempt_to_wire(run, token)], ..ToWorker::default() }).await;
     }
 
-    /// Waits for the next batch that has more than a heartbeat; `None` when the worker has ended the stream.
+    /// Waits for the worker's next message that contains more than a heartbeat. Returns `None` if the worker has closed the stream.
     ///
     /// # Panics
     ///
-    /// When none comes in time.
+    /// Panics if no such message arrives before the timeout.
     pub async fn next_non_heartbeat_batch(&mut self) -> Option<FromWorker> {
         let next = async {
             loop {
@@ -142,7 +142,7 @@ impl WorkerStream {
     ///
     /// # Panics
     ///
-    /// When the worker ends the stream instead, or nothing comes in time.
+    /// Panics if the worker closes the stream, or if no message arrives before the timeout.
     pub async fn wait_for_completion_report(&mut self) -> pb::Completed {
         loop {
             let mut batch = self.next_non_heartbeat_batch().await.expect("the stream goes on");
@@ -174,7 +174,7 @@ impl WorkerGateway for Gateway {
                 return;
             };
             let stream = WorkerStream { hello, inbound, outbound, acknowledges: true };
-            // The test may be over.
+            // Ignore a send error, because the test may have finished already.
             let _ = tx.send(stream).await;
         });
         Ok(Response::new(ReceiverStream::new(rx)))

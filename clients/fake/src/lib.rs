@@ -1,5 +1,5 @@
-//! Nodes that inject faults, for tests of clients. They serve TLS and check the token like real ones, and have no rules of their own: a
-//! test scripts the reply of each call that it needs, and other calls get an empty one.
+//! Fake nodes that can inject faults, for testing clients. They serve TLS and check the token as real nodes do, but have no scheduler
+//! logic. A test scripts the reply to each call that it needs, and all other calls get an empty reply.
 #![forbid(unsafe_code)]
 
 mod gateway;
@@ -24,7 +24,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tonic::Status;
 
-/// Nodes on the loopback device. Dropping it stops them.
+/// A cluster of fake nodes on the loopback interface. The nodes stop when this value is dropped.
 pub struct FakeCluster {
     state: Arc<Mutex<State>>,
     /// A runtime per node: dropping it ends the node's connections, as if its process was killed.
@@ -32,11 +32,11 @@ pub struct FakeCluster {
 }
 
 impl FakeCluster {
-    /// Starts `nodes` nodes; the first leads.
+    /// Starts `nodes` fake nodes. The first node is the leader.
     ///
     /// # Panics
     ///
-    /// When the loopback device takes no listener.
+    /// Panics if it cannot listen on a loopback port.
     pub fn start(nodes: usize) -> Self {
         let state = Arc::new(Mutex::new(State::default()));
         let start = |index| {
@@ -62,18 +62,18 @@ impl FakeCluster {
         cluster
     }
 
-    /// Answers a call with a function from now on. A repeated request key gets the first reply. The items of `SubmitMany` are
-    /// calls of `Submit`.
+    /// Sets the function that replies to requests of type `R`. A request that repeats a request key gets the original reply. Each item of a
+    /// `SubmitMany` call is handled as a separate `Submit` call.
     pub fn set_handler<R: UnaryRpc>(&self, mut answer: impl FnMut(R) -> Result<R::Reply, Failure> + Send + 'static) {
         self.set_stream_handler(move |request| Ok(vec![Ok(answer(request)?)]));
     }
 
-    /// Answers a call with this reply from now on.
+    /// Makes the nodes send `reply` to every request of type `R`.
     pub fn set_fixed_reply<R: UnaryRpc>(&self, reply: R::Reply) {
         self.set_handler::<R>(move |_| Ok(reply.clone()));
     }
 
-    /// Answers a call with a stream of replies from now on. An error breaks the stream.
+    /// Sets the function that produces a stream of replies for requests of type `R`. An error among the replies aborts the stream.
     pub fn set_stream_handler<R: Rpc>(
         &self,
         mut answer: impl FnMut(R) -> Result<Vec<Result<R::Reply, Status>>, Failure> + Send + 'static,
@@ -95,7 +95,8 @@ impl FakeCluster {
         self.state.lock().scripts.insert(R::CALL, Box::new(script));
     }
 
-    /// Returns the requests of a call that were answered without a refusal, in order. A repeated request key of a scripted call counts once.
+    /// Returns the requests of type `R` that were not rejected, in order. If the test has set a handler for `R`, requests with the same
+    /// request key appear only once.
     pub fn executed_requests<R: Rpc>(&self) -> Vec<R> {
         let requests = self.state.lock().executed.get(&R::CALL).cloned().unwrap_or_default();
         requests.into_iter().filter_map(|request| R::decode(request).ok()).collect()
@@ -106,12 +107,12 @@ impl FakeCluster {
         self.state.lock().received.clone()
     }
 
-    /// Returns the address of each node, as a client takes it.
+    /// Returns the address of each node, in the form that a client accepts as an endpoint.
     pub fn endpoints(&self) -> Vec<String> {
         self.state.lock().addresses.iter().map(ToString::to_string).collect()
     }
 
-    /// Refuses all tokens but this one from now on. At first, that is [`admin_token`].
+    /// Makes the nodes accept only this token from now on. Initially, they accept only [`admin_token`].
     pub fn accept_only_token(&self, token: &Token) {
         self.state.lock().authorization = Some(token.to_authorization());
     }
@@ -121,24 +122,24 @@ impl FakeCluster {
         self.state.lock().node_faults.entry(node).or_default().extend(faults);
     }
 
-    /// Injects a fault into the next such call, at any node.
+    /// Injects a fault into the next call of the kind `call`, whichever node receives it.
     pub fn inject_call_fault(&self, call: Call, fault: Fault) {
         self.state.lock().call_faults.entry(call).or_default().push_back(fault);
     }
 
-    /// Lets another node lead.
+    /// Makes the node with this index the leader. With `None`, the cluster has no leader.
     pub fn set_leader(&self, leader: Option<usize>) {
         self.state.lock().leader = leader;
     }
 
-    /// Stops a node: its connections break, and new ones are refused.
+    /// Stops a node: its connections break, and new connections are refused.
     pub async fn stop(&mut self, node: usize) {
         let Some(runtime) = self.servers[node].take() else {
             return;
         };
         runtime.shutdown_background();
         let address = self.state.lock().addresses[node];
-        // The listener is closed by a thread of the runtime that ends.
+        // Wait until the port is closed, because the runtime closes the listener later, on a background thread.
         while tokio::net::TcpStream::connect(address).await.is_ok() {
             tokio::task::yield_now().await;
         }

@@ -30,7 +30,7 @@ pub fn credentials() -> Credentials {
     admin_token().into()
 }
 
-/// Accepts the connections of a port with TLS, as tonic's `serve_with_incoming` takes them. Needs a tokio runtime.
+/// Accepts TLS connections on `listener`, and returns them as a stream for tonic's `serve_with_incoming`. Needs a tokio runtime.
 pub fn accept_tls_connections(
     listener: TcpListener,
 ) -> impl Stream<Item = io::Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static>> + Send {

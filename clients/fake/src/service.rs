@@ -1,4 +1,4 @@
-//! One service for all calls: it passes encoded messages to the scripts of a test.
+//! A single gRPC service for all calls. It passes the encoded requests to the handlers that a test has set.
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -19,23 +19,23 @@ use tonic::{Request, Response, Status, Streaming};
 /// A fault that a node injects into its next call.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Fault {
-    /// It is carried out, and the answer never comes.
+    /// The node executes the call, but never replies.
     AnswerLost,
-    /// It is carried out, and the connection's stream breaks.
+    /// The node executes the call, but the stream breaks before the reply is sent.
     AnswerBroken,
-    /// Nothing is carried out, and no answer comes.
+    /// The node neither executes the call nor replies.
     Hang,
-    /// This refusal is answered.
+    /// The node rejects the call with this failure.
     Refuse(v1::Failure),
-    /// Each item of a batch is refused with this.
+    /// The node rejects each item of a batch with this failure.
     RefuseItems(v1::Failure),
-    /// An error that no node makes.
+    /// The call fails with a bare gRPC status that a real node would not send.
     Foreign(tonic::Code),
 }
 
-/// The encoded replies to a request, or its refusal.
+/// The encoded replies to a request, or the status with which the request was rejected.
 type Replies = Result<Vec<Result<Bytes, Status>>, Status>;
-/// Answers an encoded request, and adds it to the executed ones.
+/// A function that replies to an encoded request, and appends the request to the list of executed requests.
 type RequestHandler = Box<dyn FnMut(Bytes, &mut Vec<Bytes>) -> Replies + Send>;
 
 /// State shared by all nodes.
@@ -81,7 +81,7 @@ fn batch_reply(request: Bytes, mut result: impl FnMut(Bytes) -> Result<v1::Submi
     Ok(vec![Ok(v1::SubmitManyReply { results }.encode_to_vec().into())])
 }
 
-/// Turns the answer to a `Submit` into an item of a batch or stream.
+/// Converts the reply to a `Submit` call into the result for one item of a batch.
 fn submit_result(replies: Replies) -> Result<v1::SubmitResult, Status> {
     let result = match replies {
         Ok(mut replies) => v1::submit_result::Result::Accepted(decode(replies.remove(0)?)?),
@@ -97,7 +97,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Serves any call as a pair of streams, which look the same on the wire as single messages.
+    /// Serves every call as a bidirectional gRPC stream. This also works for unary calls, because they look the same on the wire.
     pub(crate) async fn serve(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
         let Some(call) = request.uri().path().rsplit('/').next().and_then(Call::from_name) else {
             return Ok(Status::unimplemented("unknown method").into_http());
@@ -123,7 +123,7 @@ impl Node {
         Ok(response)
     }
 
-    /// Notes a call, and answers it with the fault that is due.
+    /// Records a call and replies to it. If a fault is queued for this call or node, applies that fault.
     async fn answer(&self, call: Call, request: Bytes) -> Replies {
         let fault = {
             let mut state = self.state.lock();

@@ -10,7 +10,7 @@ import sys
 from .relay import relayed_output
 from .worker import Settings, Worker
 
-#: The nodes' limit for slots, and for prefetch.
+#: The highest value that nodes accept for a worker's ``--slots`` and ``--prefetch``.
 SLOTS_MAX = 1000
 
 

@@ -18,7 +18,9 @@ class JobDecorator(Protocol):
 
 
 class App:
-    """A set of jobs. ``name`` is their queue, and the prefix of their periodic tasks. It connects at the first request."""
+    """A set of jobs. ``name`` is the name of their queue, and the prefix for the names of their periodic tasks. The app connects to the
+    cluster on its first request.
+    """
 
     def __init__(self, name: str, client: Client | None = None) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
@@ -30,7 +32,7 @@ class App:
 
     @property
     def client(self) -> Client:
-        """The given client, or else one for the cluster that the environment names now."""
+        """The client that was passed to the constructor, or else a client that is configured from the current environment variables."""
         return self._client or _default_client(*map(os.environ.get, ("SCHED_ENDPOINT", "SCHED_TOKEN", "SCHED_NAMESPACE")))
 
     def job(self, _function: None = None, /, **options: Unpack[JobOptions]) -> JobDecorator:
@@ -47,13 +49,15 @@ class App:
         return register
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
-        """Stores calls from :meth:`Job.prepare` in batches. All arguments are checked first, but a later error leaves some stored."""
+        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are validated before anything is sent. If a later error occurs,
+        some calls may already be enqueued.
+        """
         calls, backend = list(calls), self._backend
         accepted = backend.enqueue_many(call.document for call in calls)
         return [Handle(task.id, call.job, backend) for call, task in zip(calls, accepted, strict=True)]
 
     async def aenqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
-        """:meth:`enqueue_many` for coroutines."""
+        """Async version of :meth:`enqueue_many`."""
         prepared = list(calls)
         return await offload(lambda: self.enqueue_many(prepared))
 

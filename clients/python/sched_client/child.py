@@ -1,9 +1,11 @@
-"""A worker's child process. It imports the application, and runs one plain job or several ``async`` jobs at a time.
+"""A worker's child process. It imports the application, and runs one plain (synchronous) job or several ``async`` jobs at a time.
 
-Jobs run in the main thread, and this module starts no other. So jobs may fork, handle signals, and use gevent.
+Jobs run in the main thread, and this module starts no other thread. So jobs may fork, handle signals, and use gevent.
 
-Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start`` and ``stop``. The child sends ``ready``, ``output``,
-``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. A plain job reads no messages, so a signal stops it.
+Messages are lines of JSON,
+``[KIND, ATTEMPT, VALUE]``. The parent sends ``start`` and ``stop``. The child sends ``ready``, ``output``, ``progress`` and ``ended``, and
+its supervisor adds ``exited`` or ``killed``.
+The child reads no messages while a plain job runs, so the parent stops such a job with a signal.
 """
 
 import asyncio
@@ -37,14 +39,14 @@ from .leftovers import Leftovers
 STOP_SIGNAL = signal.SIGUSR2
 #: Nodes keep this much of an attempt's output.
 OUTPUT_BYTES_MAX = 16 * 1024
-#: Longest reason or message. The output has the whole traceback.
+#: Maximum size of a reason or message, in bytes. The whole traceback is still available in the attempt's output.
 TEXT_BYTES_MAX = 1000
-#: Delay of a job that this worker does not know. During a deployment, a newer worker may know it.
+#: How long a job is postponed if this worker does not know it. During a deployment, a newer worker may know the job.
 UNKNOWN_JOB_DELAY = "5s"
 
 
 def encode_message(kind: str, attempt: str, value: Any) -> bytes:
-    # The first line break ends a message that `Stopped` has cut off.
+    # Start with a line break, because `Stopped` may have interrupted the previous message in the middle of its line.
     return b"\n%b\n" % pydantic_core.to_json([kind, attempt, value])
 
 
@@ -64,7 +66,7 @@ class MessageReader:
 
 
 class OutputTee(io.FileIO):
-    """Standard output or error, which also passes its text and size to a function."""
+    """Writes to standard output or standard error, and also passes the text and size of each write to a callback."""
 
     def __init__(self, descriptor: int, copy: Callable[[str, int], None]) -> None:
         super().__init__(descriptor, "w", closefd=False)
@@ -79,7 +81,7 @@ class OutputTee(io.FileIO):
         return len(data)
 
     def close(self) -> None:
-        """Stays open for the next job."""
+        """Does nothing, so that the stream stays open for the next job."""
 
 
 class Runner:
@@ -95,7 +97,8 @@ class Runner:
         self._interrupt: Callable[[], object] = _raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._handle_signals()
-        # Replace the streams before the application is imported, because logging handlers keep the stream that they find.
+        # Replace the streams before the application is imported, because logging handlers keep the stream that was current when they were
+        # created.
         sys.stdout, sys.stderr = (
             io.TextIOWrapper(OutputTee(number, self._send_output), "utf-8", "backslashreplace", write_through=True) for number in (1, 2)
         )
@@ -103,12 +106,12 @@ class Runner:
         self._streams = sys.stdout, sys.stderr
         self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
         self._leftovers = Leftovers()
-        # Create these after the import, because the application may patch their modules for gevent.
+        # Create the lock and the runner after importing the application, because gevent may monkey-patch their modules during that import.
         self._lock = threading.RLock()
         self._asyncio = asyncio.Runner()
 
     def serve(self) -> None:
-        """Returns when the parent closes the channel."""
+        """Runs jobs until the parent closes the channel."""
         self._send("ready", "", [os.getpid(), _describe_app(self._app)])
         try:
             while True:
@@ -125,7 +128,7 @@ class Runner:
             self._asyncio.close()
 
     async def _serve_async(self) -> None:
-        """Runs ``async`` jobs until a plain one arrives. The loop stays the same, so jobs can share pools of connections."""
+        """Runs ``async`` jobs until a synchronous job arrives. All jobs use the same event loop, so they can share connection pools."""
         loop = asyncio.get_running_loop()
         loop.set_task_factory(loop.get_task_factory() or self._leftovers.create_task)
         done = loop.create_future()
@@ -141,7 +144,8 @@ class Runner:
                 if kind == "start":
                     self._tasks[attempt] = loop.create_task(self._run_async(start))
                 elif attempt in self._tasks:
-                    # Cancel the task only after it has begun to run. Otherwise it would report nothing.
+                    # Defer the cancellation until the asyncio task has begun to run, because a task that is cancelled earlier would report
+                    # nothing.
                     loop.call_soon(self._tasks[attempt].cancel)
 
         def on_readable() -> None:
@@ -163,7 +167,7 @@ class Runner:
             try:
                 self._is_stoppable = True
                 value = call()
-                # A decorator can hide that a function is `async`.
+                # The call can still return a coroutine, because a decorator can make an `async` function look synchronous.
                 if inspect.iscoroutine(value):
                     value = self._run_coroutine(value)
             finally:
@@ -171,10 +175,11 @@ class Runner:
             report["result"] = job._encode_result(value)
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Uses the loop of the ``async`` jobs, to which their pools of connections are bound."""
+        """Runs a coroutine on the same event loop as the ``async`` jobs, because their connection pools are bound to that loop."""
         loop = self._asyncio.get_loop()
         task = loop.create_task(coroutine)
-        # Stop by cancelling the task. `Stopped` would be raised in whatever the loop runs at that moment, and the task would live on.
+        # To stop this job, cancel its asyncio task instead of raising `Stopped`. The exception would hit whatever code the loop is running
+        # at that moment, and the task would keep running.
         self._interrupt = lambda: loop.call_soon_threadsafe(task.cancel)
         try:
             return loop.run_until_complete(task)
@@ -188,7 +193,7 @@ class Runner:
 
     @contextmanager
     def _reporting(self, start: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        """Makes an attempt the current one, and reports how the block ends."""
+        """Sets the current attempt for a ``with`` block, and reports the block's outcome to the parent process."""
         attempt = start["attempt"]
         context = Context(start, self._worker, lambda percent, text: self._send("progress", attempt, [percent, _shorten(text)]))
         CURRENT.set(context)
@@ -196,7 +201,7 @@ class Runner:
         try:
             yield report
         except BaseException as error:
-            # In a process that the job has forked, `sys.exit` must still exit.
+            # If this process was forked by the job, re-raise the exception, so that `sys.exit` still ends the process.
             if self._channel < 0:
                 raise
             report = _report_error(error)
@@ -213,7 +218,7 @@ class Runner:
         self._send("ended", attempt, [report, damage, self._leftovers.has_threads()])
 
     def _restore_process(self) -> str:
-        """Resets the streams, alarm and working folder for the next job. Returns why that failed, or an empty string."""
+        """Resets the streams, alarm and working folder for the next job. Returns an error message, or an empty string on success."""
         sys.stdout, sys.stderr = self._streams
         signal.alarm(0)
         try:
@@ -251,13 +256,13 @@ class Runner:
                     data = data[os.write(self._channel, data) :]
 
     def _send_output(self, text: str, size: int) -> None:
-        # Threads of a plain job do not inherit its context.
+        # Prefer `_plain`, the context of a synchronous job. If such a job starts threads, they do not inherit `CURRENT`.
         if context := self._plain or CURRENT.get():
             self._send("output", context.attempt, [text, size])
 
     def _handle_signals(self) -> None:
         def stop(*_: object) -> None:
-            # The parent repeats the signal, because the first one can come before the job has begun.
+            # Ignore a signal that arrives before the job has begun. This is safe, because the parent repeats the signal.
             if self._is_stoppable:
                 self._is_stoppable = False
                 self._interrupt()
@@ -273,17 +278,19 @@ class Runner:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
         signal.signal(STOP_SIGNAL, stop)
-        # systemd signals every process, but the parent decides when jobs end. Unlike SIG_IGN, other programs do not inherit a handler.
+        # Ignore these signals: systemd sends them to every process, but only the parent decides when jobs end. Use an empty handler,
+        # because programs that a job starts would inherit SIG_IGN.
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda *_: None)
-        # A forked process must not lose a SIGTERM to that handler: `multiprocessing` would wait for it for ever.
+        # Block SIGTERM during a fork, until the new process has restored the default handler. Otherwise the empty handler could swallow the
+        # signal, and `multiprocessing` would wait forever for the process to exit.
         os.register_at_fork(
             before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]), after_in_parent=unblock, after_in_child=detach
         )
 
 
 def job_name(payload: object) -> str:
-    """Returns the job that a payload names, or an empty string."""
+    """Returns the job name in a payload, or an empty string if the payload has no valid name."""
     name = payload.get("job") if isinstance(payload, dict) else None
     return name if isinstance(name, str) else ""
 
@@ -301,7 +308,7 @@ def _report_error(error: BaseException) -> dict[str, Any]:
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
-    # The job may have replaced or broken the stream.
+    # Ignore errors while printing, because the job may have replaced or broken standard error.
     with suppress(Exception):
         traceback.print_exception(error.with_traceback(frames))
     if isinstance(error, GiveUp):
@@ -324,7 +331,7 @@ def _load_app(target: str) -> App:
 def _describe_app(app: App) -> dict[str, Any]:
     jobs, client = [app.jobs[name] for name in sorted(app.jobs)], app.client
     for job in jobs:
-        # Read the type hints now, so that one which JSON cannot represent fails the worker's start instead of a later job.
+        # Evaluate the type hints now. A type that JSON cannot represent then fails at the worker's start, and not later when the job runs.
         job._signature()
     return {
         "name": app.name,
@@ -336,7 +343,9 @@ def _describe_app(app: App) -> dict[str, Any]:
 
 
 def _die_with_parent(lifeline: int) -> None:
-    """Lets the kernel kill this process group when the supervisor's end of a pipe closes. On Linux, that needs no interpreter lock."""
+    """Makes the kernel kill this process group when the supervisor's end of the ``lifeline`` pipe closes. On Linux, this works even while a
+    job holds the GIL.
+    """
     if hasattr(fcntl, "F_SETSIG"):
         fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
     else:

@@ -1,4 +1,4 @@
-"""A client of the HTTP API, with the calls of Indico's scheduler."""
+"""A client for the HTTP API. It also offers the methods of the scheduler client in Indico, the event management system."""
 
 import math
 import os
@@ -14,15 +14,15 @@ from .errors import SchedError, Unreachable, from_problem
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
 
-#: Maximum number of tasks and bytes in a batch; well below the nodes' limits for a request.
+#: Maximum number of tasks and bytes in a batch. Both are well below what a node accepts in one request.
 BATCH_TASKS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
-#: Longest wait of one request, in seconds. A silent node is noticed only after it.
+#: Maximum time that one long-poll request waits, in seconds. The client notices an unresponsive node only after this time.
 WAIT_MAX = 5.0
 ENDED_STATES = ("FINISHED", "FAILED", "TERMINATED")
 
 
 class Record(dict[str, Any]):
-    """A document of the HTTP API. Its fields are also attributes."""
+    """A JSON object from the HTTP API. Its fields can also be read as attributes."""
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -33,7 +33,7 @@ class Record(dict[str, Any]):
 
 @dataclass(frozen=True)
 class Accepted:
-    """A task after a change."""
+    """Summary of a task, which the cluster returns after it has accepted a change to the task."""
 
     id: int
     name: str | None
@@ -47,9 +47,10 @@ TaskRef = int | str | Task | Accepted
 class Client:
     """A connection to a cluster, which threads and forked processes may share.
 
-    ``endpoints`` are addresses of nodes, as a list or separated by commas. Without them and without ``token``, it uses those of
-    ``schedcli``. A request is repeated at one node after the other for ``deadline`` seconds, and is carried out at most once. After
-    such a failure, requests fail at once until the cluster is back.
+    ``endpoints`` are addresses of nodes, as a list or separated by commas. If ``endpoints`` and ``token`` are omitted, the client uses the
+    same values as ``schedcli``. A request is retried on one node after another for up to ``deadline``
+    seconds, but is executed at most once. If no node responds in that time, later requests fail immediately until the cluster is reachable
+    again.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class Client:
     def request(self, method: str, path: str, body: object = None, *, wait: float = 0) -> Any:
         """Calls a route, such as ``("POST", "/v1/tasks/42/pause", {"note": "x"})``. Returns the response's JSON, or else its text.
 
-        ``wait`` adds the parameter of that name, in seconds. The client's namespace is not added.
+        ``wait`` is a time in seconds, which is sent as the query parameter ``wait``. The client's namespace is not added to the path.
         """
         if not (method.isalpha() and method.isupper() and path.startswith("/")):
             raise ValueError(f"{method!r} {path!r}: expected a method and a path, such as GET /v1/status")
@@ -91,14 +92,16 @@ class Client:
         return self._transport.request(method, path, b"" if body is None else to_json(body), deadline=self.deadline, wait=wait)
 
     def enqueue(self, task: Task | Mapping[str, Any]) -> Accepted:
-        """Submits a task document, or a :class:`~sched_client.tasks.Task`, which gets its ``id``."""
+        """Submits a task document or a :class:`~sched_client.tasks.Task`. For a ``Task``, this also sets the ``id`` attribute."""
         accepted = _to_accepted(self.request("POST", f"/v1/tasks?{self._scope}", task.document() if isinstance(task, Task) else task))
         if isinstance(task, Task):
             task.id = accepted.id
         return accepted
 
     def enqueue_many(self, documents: Iterable[Mapping[str, Any]]) -> list[Accepted]:
-        """Submits task documents in batches. If it raises, some may be accepted; a ``request_id`` in each makes a repeat safe."""
+        """Submits task documents in batches. If this raises an error, some tasks may already be accepted. Give each document a
+        ``request_id`` to make the call safe to repeat.
+        """
         accepted: list[Accepted] = []
         for batch in _join_batches([to_json(document) for document in documents]):
             answer = self._transport.request("POST", f"/v1/batch?{self._scope}", batch, deadline=self.deadline, check=_check_batch)
@@ -106,11 +109,13 @@ class Client:
         return accepted
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:
-        """Ends a task for good. ``kill`` also cancels its live runs."""
+        """Removes a task from the queue permanently. ``kill`` also cancels the task's runs that have not ended."""
         return _to_accepted(self.request("DELETE", self._task_path(task) + ("&kill=true" if kill else "")))
 
     def move_task(self, task: TaskRef, start: datetime | str) -> Accepted:
-        """Sets the instant of a one-shot, the event of an alarm, or the start of a rule."""
+        """Changes a task's start. Depending on the schedule, that is the run time of a one-shot task, the event time of an alarm, or the
+        start of a recurrence rule.
+        """
         return _to_accepted(self.request("POST", self._task_path(task, "/move"), {"at": start}))
 
     def get_task(self, task: TaskRef) -> Record:
@@ -118,7 +123,7 @@ class Client:
         return Record(self.request("GET", self._task_path(task)))
 
     def run_task(self, task: TaskRef, params: Mapping[str, str] | None = None) -> str | None:
-        """Runs a task now. Returns the run, or ``None`` while the scheduler is shut down."""
+        """Runs a task now. Returns the run's id, or ``None`` while the scheduler is shut down."""
         run: str | None = self.request("POST", self._task_path(task, "/run"), {"params": params or {}})["run"]
         return run
 
@@ -129,9 +134,10 @@ class Client:
         raise SchedError(f"task {task} has no failed run")
 
     def wait(self, subject: TaskRef, timeout: float | None = None) -> Record:
-        """Waits for the end of a run (``"42:3"``) or a task, also through an outage. Raises ``TimeoutError`` after ``timeout`` seconds.
+        """Waits until a run (``"42:3"``) or a task has ended, even across a cluster outage. Raises ``TimeoutError`` after ``timeout``
+        seconds.
 
-        Returns the run, the task's newest run, or the task itself if it has ended without one.
+        For a run, returns that run. For a task, returns its newest run, or the task itself if it never ran.
         """
         is_run = isinstance(subject, str) and ":" in subject and subject.rpartition(":")[2].isdecimal()
         path = f"/v1/runs/{subject}" if is_run else self._task_path(subject)
@@ -147,33 +153,33 @@ class Client:
             if found.state in ENDED_STATES:
                 if is_run or not found.runs_created:
                     return found
-                # A dequeued task ends before its run does.
+                # Now wait for the task's newest run, because that run can continue after the task was dequeued.
                 is_run, path = True, f"/v1/runs/{found.id}:{found.runs_created}"
             elif time.monotonic() >= until:
                 name = found.run if is_run else found.id
                 raise TimeoutError(f"{name} has not ended within {timeout} s; `schedcli explain {name}` says why")
 
     def get_status(self) -> Record:
-        """Describes the cluster."""
+        """Returns the status of the cluster."""
         return Record(self.request("GET", "/v1/status"))
 
     def get_spool(self) -> list[Record]:
-        """Reads the operations that wait for the end of a shutdown, oldest first."""
+        """Returns the operations that are queued until the scheduler is started again, oldest first."""
         return list(self._list("/v1/spool?limit=500", "operations"))
 
     def clear_spool(self) -> int:
-        """Removes all operations from the spool, and returns their number."""
+        """Removes all operations from the spool, and returns how many were removed."""
         return int(self.request("DELETE", "/v1/spool")["removed"])
 
     def shutdown(self, msg: str = "") -> None:
-        """Stops the start of runs. The nodes keep running, and new tasks wait in the spool."""
+        """Stops the scheduler from starting runs. The nodes keep running, and new tasks wait in the spool."""
         self.request("POST", "/v1/scheduler/shutdown", {"message": msg})
 
     def start(self) -> None:
-        """Ends a shutdown."""
+        """Starts the scheduler again after a shutdown."""
         self.request("POST", "/v1/scheduler/start")
 
-    # Indico's names.
+    # Aliases with the method names that Indico's scheduler client uses.
     moveTask = move_task
     startFailedTask = start_failed_task
     clearSpool = clear_spool
@@ -210,7 +216,9 @@ def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
 
 
 def _check_batch(answer: Mapping[str, Any]) -> None:
-    """Raises the first rejection in a batch. After a temporary one the whole batch is sent again, which creates no task twice."""
+    """Raises an error for the first rejected task in a batch. If that error is temporary, the transport sends the whole batch again. This
+    never creates a task twice.
+    """
     for result in answer["results"]:
         if "code" in result:
             raise from_problem(result)

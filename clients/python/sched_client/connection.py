@@ -1,8 +1,8 @@
 """Dials nodes with TLS. Only a server that has proved to belong to the token's cluster ever receives the token.
 
-Every node has the name ``sched.internal`` in its certificate, whatever its address is. The cluster's own certificate comes from the node,
-over a connection that is not verified, and is recognized by the fingerprint in the token. A second connection then accepts only
-nodes that this certificate vouches for.
+Every node has the name ``sched.internal`` in its certificate, whatever its address is. The client first fetches the cluster's certificate
+from the node, over an unverified connection, and checks it against the fingerprint in the token. The client then opens a second connection,
+with that certificate as the only root of trust.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Connection:
         return True
 
     def close(self) -> None:
-        # This sends nothing, so a forked process does not disturb its parent's connection.
+        # Closing the socket sends no data, so a forked process can close its copy without disturbing the parent's connection.
         if hasattr(self, "_socket"):
             self._socket.close()
 
@@ -69,9 +69,10 @@ class Connection:
 
 
 def fetch_trust(address: str, cluster: str, timeout: float) -> ssl.SSLContext:
-    """Returns a context that accepts only the nodes of a cluster. Raises what :class:`Connection` raises."""
+    """Returns a TLS context that accepts only the nodes of the given cluster. Raises the same errors as :class:`Connection`."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # The cluster's certificate is the root of trust, even if a company's authority has signed it.
+    # Accept a partial chain, so that the cluster's certificate is the root of trust even if a company's certificate authority has signed
+    # it.
     tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     tls.load_verify_locations(cadata=_undated(_cluster_certificate(address, cluster, timeout)))
     tls.set_alpn_protocols(["http/1.1"])
@@ -86,12 +87,14 @@ def _dial(address: str, tls: ssl.SSLContext, timeout: float) -> ssl.SSLSocket:
 
 
 def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> bytes:
-    """Returns the certificate with this fingerprint, in DER. After a change of the cluster key a node sends several."""
+    """Fetches the cluster's certificates from a node, and returns the certificate with this fingerprint, in DER. A node sends several
+    certificates after a key rotation.
+    """
     try:
         text = _get_trust(address, timeout).decode(errors="replace")
         certificates = [content for tag, content in pem_blocks(text) if tag == "CERTIFICATE"]
     except OSError as error:
-        # This clause comes first, because a closed connection raises an error that is both an `OSError` and an `HTTPException`.
+        # Catch `OSError` before `HTTPException`, because a closed connection raises an error that has both types.
         if getattr(error, "reason", None) not in _NOT_TLS:
             raise
         certificates = []
@@ -109,18 +112,22 @@ def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> byte
 
 
 def _get_trust(address: str, timeout: float) -> bytes:
-    """Reads ``/trust`` without verifying the server: the fingerprint exposes a forgery. TLS only serves proxies that route by name."""
+    """Fetches ``/trust`` without verifying the server. This is safe, because a forged certificate would not match the fingerprint. The
+    request uses TLS only so that proxies can route it by server name.
+    """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     tls.set_alpn_protocols(["http/1.1"])
     with _dial(address, tls, timeout) as stream, http.client.HTTPResponse(stream) as response:
-        # This check only gives a better error message. The second connection is the one that verifies the name.
+        # This check exists only to give a better error message. The name is properly verified later, on the connection that sends the
+        # token.
         if CLUSTER_NAME.encode() not in (stream.getpeercert(binary_form=True) or b""):
             raise Untrusted(
                 f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
                 "through instead of ending TLS"
             )
-        # `timeout` limits each read, so a server could send one byte after the other without end.
+        # The watchdog limits the total time. `timeout` applies only to each read, so a server could otherwise stall the client by sending
+        # single bytes.
         watchdog = threading.Timer(2 * timeout, _interrupt, [stream])
         watchdog.start()
         try:
@@ -138,10 +145,10 @@ def _interrupt(stream: ssl.SSLSocket) -> None:
 
 
 def _undated(certificate: bytes) -> bytes:
-    """Returns the certificate with the widest dates that fit into its bytes: until 2049, or until 9999.
+    """Returns the certificate with its validity extended as far as its date format allows: until 2049, or until 9999.
 
-    The fingerprint alone decides whether a certificate is trusted, and one from a company's authority expires. OpenSSL would then reject
-    it. It does not check the signature of the certificate that it is given to trust.
+    Only the fingerprint should decide whether a certificate is trusted. But a certificate from a company's certificate authority expires,
+    and OpenSSL would then reject it. Changing the dates works because OpenSSL does not check the signature of a trust anchor.
     """
 
     def widest(found: re.Match[bytes]) -> bytes:

@@ -1,4 +1,4 @@
-"""What a running job can read, report and raise."""
+"""The API for code inside a job: the current attempt, progress reports, and exceptions that control retries."""
 
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
@@ -12,22 +12,24 @@ SNOOZE_MAX = 366 * 86400
 
 
 class GiveUp(Exception):
-    """Fails the job without another try."""
+    """Raise this in a job to fail it without any retry."""
 
 
 class Snooze(Exception):
-    """Starts the job again after ``delay``, without using a try."""
+    """Raise this in a job to run it again after ``delay``. The current attempt does not count as a try."""
 
     def __init__(self, delay: Duration, reason: str = "") -> None:
         super().__init__(reason)
-        # Validate the delay now: for an invalid one, a node would reject the worker's whole request, with the results of other jobs.
+        # Validate the delay now. An invalid delay would make the node reject the worker's whole request, which also carries the results of
+        # other jobs.
         self.delay = format_duration(min(to_seconds(format_delay(delay)), SNOOZE_MAX))
 
 
 class Stopped(KeyboardInterrupt):
-    """Raised inside a plain function that must end. An ``async`` function gets ``asyncio.CancelledError`` instead.
+    """Raised inside a synchronous job when the job must stop. An ``async`` job gets ``asyncio.CancelledError`` instead.
 
-    It is a ``KeyboardInterrupt`` because libraries clean up after that one: psycopg 3 cancels its query in the server.
+    It derives from ``KeyboardInterrupt`` because libraries clean up when they see that exception. For example, psycopg 3 cancels its query
+    on the server.
     """
 
 
@@ -39,7 +41,7 @@ def unwrap_decision(error: BaseException) -> BaseException:
 
 
 class FailureWithResult(Exception):
-    """Fails the attempt like its ``__cause__``, and gives the next one a ``last_result``."""
+    """Fails the attempt as if ``__cause__`` had been raised, and passes ``result`` to the next attempt as ``last_result``."""
 
     def __init__(self, result: Any) -> None:
         self.result = result
@@ -75,7 +77,9 @@ CURRENT = ContextVar[Context | None]("sched_client.current", default=None)
 
 
 def current() -> Context:
-    """Returns the attempt that this code runs in. In a direct call of a job, its ``run`` is ``0:0``, and progress goes nowhere."""
+    """Returns the context of the current attempt. If the job was called directly, without a worker, the context's ``run`` is ``0:0`` and
+    progress reports are discarded.
+    """
     return CURRENT.get() or local_context("0:0")
 
 

@@ -1,4 +1,4 @@
-"""Where a client finds its token. docs/reference/security.md has the order; schedcli follows the same."""
+"""Finds the client's token. docs/reference/security.md gives the search order, which schedcli uses too."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FILE_CHARACTERS_MAX = 256 * 1024
 
 
 class Credentials:
-    """The source of a client's token: the first of these that exists.
+    """Provides a client's token, from the first of these sources that exists.
 
     1. ``token``, given by the program
     2. the token in ``SCHED_TOKEN``
@@ -28,11 +28,11 @@ class Credentials:
     5. the cluster key in ``SCHED_DATA_DIR``, for the admin of a node
     6. the user's own cluster key, for clusters on this machine
 
-    If it does not work, the others are not tried, because they may have other rights. ``SCHED_TRUST`` replaces the fingerprint in the
-    token.
+    If the first existing source does not work, the later sources are not tried, because they may grant different permissions.
+    ``SCHED_TRUST`` replaces the fingerprint in the token.
 
-    Missing credentials are an error only when a token is needed. So a module can create its client at import, and a worker can start
-    before the first node has created the user's key.
+    Missing credentials are an error only when a token is needed. So a module can create its client at import, and a worker can start before
+    the first node has created the user's key.
     """
 
     def __init__(self, token: str | None = None) -> None:
@@ -50,7 +50,7 @@ class Credentials:
             self._given = self._context()
 
     def token(self) -> AccessToken:
-        """Returns the token. Reads its file again each time, so that a new one is noticed: call it for each connection.
+        """Returns the token. A token file is read again on every call, so call this for each connection to pick up a replaced token.
 
         Raises :class:`~sched_client.errors.CredentialsError`.
         """
@@ -58,7 +58,7 @@ class Credentials:
         return token if self._trust is None else token.of(self._trust)
 
     def _context(self) -> AccessToken | None:
-        """Returns the token of the current context, and keeps its endpoints."""
+        """Returns the token of the current ``schedcli`` login, and stores that login's node addresses in ``self.endpoints``."""
         path = _base("XDG_CONFIG_HOME", ".config", "sched/contexts.toml")
         text = None if path is None else _read(path)
         if text is None:
@@ -88,7 +88,7 @@ def _file_token(path: Path) -> AccessToken:
 
 
 def _key_token() -> AccessToken:
-    """Returns the admin token of the first cluster key on this machine."""
+    """Derives an admin token from a cluster key on this machine. Tries the node's key first, and then the user's key."""
     data = os.environ.get("SCHED_DATA_DIR")
     of_node = Path(data, "keys/cluster.key") if data else None
     of_user = _base("XDG_STATE_HOME", ".local/state", "sched/cluster.key")
@@ -115,7 +115,7 @@ def _variable(name: str, parse: Callable[[str], T]) -> T | None:
 
 
 def _base(variable: str, default: str, file: str) -> Path | None:
-    """Returns a file below a base folder of the XDG specification, which says that relative paths are ignored."""
+    """Returns the path of ``file`` in an XDG base folder. A relative path in ``variable`` is ignored, as the XDG specification requires."""
     folder, home = Path(os.environ.get(variable, "")), Path(os.environ.get("HOME", ""))
     if folder.is_absolute():
         return folder / file
@@ -123,12 +123,12 @@ def _base(variable: str, default: str, file: str) -> Path | None:
 
 
 def _open(path: str, flags: int) -> int:
-    # A named pipe without a writer would block.
+    # Open without blocking, because opening a named pipe that has no writer would hang.
     return os.open(path, flags | getattr(os, "O_NONBLOCK", 0))
 
 
 def _read(path: Path, *, is_private: bool = True) -> str | None:
-    """Reads a file; ``None`` if it does not exist. Rejects a private one to which other users have access."""
+    """Reads a file, or returns ``None`` if it does not exist. If ``is_private`` is set, rejects a file that other users can access."""
     try:
         with open(path, encoding="utf-8", opener=_open) as file:
             status = os.fstat(file.fileno())
@@ -150,7 +150,9 @@ def _read(path: Path, *, is_private: bool = True) -> str | None:
 
 
 def _access_problem(status: os.stat_result, user: int) -> str:
-    """Returns why a private file is rejected. A file owned by root may be readable by its group, as mounted secrets are."""
+    """Returns the problem with a private file's owner or mode, or an empty string if both are safe. A file that root owns may be
+    group-readable, because mounted secrets are set up that way.
+    """
     owner, mode = status.st_uid, stat.S_IMODE(status.st_mode) & 0o777
     if user != 0 and owner not in (0, user):
         return f"belongs to user {owner}, but this process runs as user {user}; change the file's owner"

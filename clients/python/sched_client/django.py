@@ -1,7 +1,8 @@
 """A backend for Django's Tasks framework. Its worker is ``python -m sched_client worker sched_client.django:app``.
 
-Each task is a job, named after its module and function. Django's ``TaskResult`` has more fields than a run. Those of the call are in the
-job's arguments, and those of its tries in the job's result, which each failed try passes to the next. So no table is needed.
+Each task is a job, named after its module and function. Django's ``TaskResult`` has more fields than a run. The fields that describe the
+call are stored in the job's arguments. The fields that describe the tries are stored in the job's result, which a failed try passes to the
+next try. So this backend needs no database table.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
 else:
     DjangoTask, DjangoResult = base.Task, TaskResult
 
-#: Only this much of the end of a traceback is kept, so that several fit into a result.
+#: Only this many bytes from the end of a traceback are kept, so that several tracebacks fit into a result.
 TRACEBACK_BYTES_MAX = 3000
 _STATUSES = {
     "PENDING": TaskResultStatus.READY,
@@ -50,13 +51,13 @@ _STATUSES = {
 }
 #: Periodic tasks as they were declared, by backend and path.
 _periodic: dict[tuple[str, str], Task] = {}
-#: Django creates a backend for each thread. They share their connections.
+#: Django creates a backend for each thread. Caching the client lets these backends share their connections.
 _shared_client = functools.cache(Client)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task(DjangoTask):
-    """Django's task, with the options of :meth:`App.job`."""
+    """A Django task that also accepts the options of :meth:`App.job`."""
 
     tries: int = 1
     retry_delay: Duration | None = None
@@ -82,7 +83,10 @@ class Result(DjangoResult):
 
 
 class Backend(BaseTaskBackend):
-    """``OPTIONS`` has ``APP``, the application's name, and optionally ``ENDPOINTS``, ``TOKEN``, ``NAMESPACE`` and ``DEADLINE``."""
+    """The
+    ``OPTIONS`` setting must contain ``APP``, which is the application's name. It may also contain ``ENDPOINTS``, ``TOKEN``, ``NAMESPACE``
+    and ``DEADLINE``.
+    """
 
     task_class = Task
     supports_defer = supports_priority = supports_async_task = supports_get_result = True
@@ -98,7 +102,7 @@ class Backend(BaseTaskBackend):
 
     def validate_task(self, task: DjangoTask) -> None:
         super().validate_task(task)
-        # Django has no list of tasks, but calls this for each new one.
+        # Register periodic tasks here, because Django keeps no list of tasks, but calls this method for every new task.
         if isinstance(task, Task) and (task.cron or task.every):
             _periodic.setdefault((self.alias, task.module_path), task)
 
@@ -108,7 +112,8 @@ class Backend(BaseTaskBackend):
         return result
 
     async def aenqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
-        # Django's own version would hold the one thread of all synchronous code while the cluster is down.
+        # Use a separate thread pool. Django's default `aenqueue` uses the single thread that all synchronous code shares, and would block
+        # it while the cluster is down.
         result = await offload(lambda: self._submit(task, args, kwargs))
         await signals.task_enqueued.asend_robust(type(self), task_result=result)
         return result
@@ -197,7 +202,7 @@ class Backend(BaseTaskBackend):
 
 
 class _TaskApp(App):
-    """The jobs of a backend. It imports a task when the first call arrives."""
+    """The app that holds a backend's jobs. It imports each Django task lazily, when the first call to that task arrives."""
 
     def __init__(self, backend: Backend, name: str, client: Client | None) -> None:
         super().__init__(name, client)
@@ -247,13 +252,13 @@ def app(alias: str = "default") -> App:
 
 def _import_task(path: str) -> DjangoTask | None:
     module, _, name = path.rpartition(".")
-    # The import of a `__main__` would run a program.
+    # Reject paths that contain `__main__`, because importing such a module would run a program.
     if not all(part.isidentifier() and part != "__main__" for part in module.split(".")):
         return None
     try:
         found = getattr(import_module(module), name, None)
     except ModuleNotFoundError as error:
-        # A missing dependency of the module is an error, not an unknown task.
+        # Re-raise if the missing module is a dependency of the task's module. That is a real error, and not an unknown task.
         if not path.startswith(f"{error.name}."):
             raise
         return None
@@ -261,7 +266,7 @@ def _import_task(path: str) -> DjangoTask | None:
 
 
 def _save(result: Result, value: Any) -> dict[str, Any]:
-    """Returns the job's result, without the oldest errors if it is too large."""
+    """Builds the job result that the cluster stores. If it is too large, drops the oldest errors until it fits."""
     errors = [asdict(error) for error in result.errors]
     started_at = _to_aware(result.started_at or timezone.now()).isoformat()
     state = {"value": value, "errors": errors, "started_at": started_at, "attempts": result.attempts}
@@ -282,7 +287,7 @@ def _restore(result: Result, state: Mapping[str, Any] | None) -> None:
 def _copy_run(result: Result, run: Mapping[str, Any]) -> None:
     status, state = _STATUSES.get(run["state"], TaskResultStatus.FAILED), run.get("result") or {}
     workers = [attempt["worker"] for attempt in run.get("attempt_list", [])]
-    # Nodes keep only the newest attempts.
+    # Use empty worker names for older attempts, because nodes keep only the newest attempts.
     result.worker_ids.extend([""] * (run.get("attempts", 0) - len(workers)) + workers)
     started_at = _parse_time(run.get("started_at") or run.get("assigned_at"))
     _update(result, status=status, started_at=started_at)
@@ -305,7 +310,7 @@ def _to_task_error(kind: type, text: str) -> base.TaskError:
 
 
 def _update(result: Result, **fields: Any) -> None:
-    # The class is frozen. Django's own backends do the same.
+    # Use `object.__setattr__` because the dataclass is frozen. Django's own backends do the same.
     for name, value in fields.items():
         object.__setattr__(result, name, value)
 

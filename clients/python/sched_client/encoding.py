@@ -1,4 +1,4 @@
-"""Values as JSON: durations, documents, and the arguments and results of jobs."""
+"""Converts durations, documents, job arguments and job results to and from JSON."""
 
 import inspect
 import json
@@ -22,12 +22,12 @@ Duration = str | timedelta | float
 
 #: Maximum nesting of a value. Nodes reject a whole request that is nested 128 levels deep.
 DEPTH_MAX = 64
-#: The nodes' limit for a result.
+#: Maximum size of a result that the nodes accept, in bytes.
 RESULT_BYTES_MAX = 16 * 1024
 #: A result that cannot be stored is replaced by the placeholder ``{"$unstored": REASON}``.
 UNSTORED = "$unstored"
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
-#: By default, Pydantic takes bytes for UTF-8, and turns NaN into null.
+#: By default, Pydantic treats bytes as UTF-8 text, and turns NaN into null.
 _CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants")
 
 
@@ -40,7 +40,7 @@ def format_duration(value: Duration) -> str:
 
 
 def format_delay(value: Duration) -> str:
-    """A negative delay, as from ``due - now``, means now."""
+    """Formats a delay. A negative delay, which ``due - now`` can produce, becomes zero."""
     text = format_duration(value)
     return "0ms" if text.startswith("-") and not isinstance(value, str) else text
 
@@ -85,7 +85,9 @@ def check_json(value: object, depth: int = 0) -> None:
 
 
 def unstored_result(error: Exception) -> dict[str, str]:
-    """Warns, and returns the placeholder for a result that cannot be stored. Failing the job would cause its work to be repeated."""
+    """Prints a warning, and returns the placeholder for a result that cannot be stored. The job still succeeds, because a retry would
+    repeat its work.
+    """
     reason = str(error)[:1000].encode(errors="backslashreplace").decode()
     print(f"sched: the job has finished, but its result is not stored: {reason}", file=sys.stderr)
     return {UNSTORED: reason}
@@ -99,7 +101,7 @@ def require_stored(result: Any) -> Any:
 
 
 class Codec:
-    """Converts values of one type to JSON values, and back. Raises ``ValueError`` with the value's name."""
+    """Converts values of one type to JSON values, and back. If that fails, it raises a ``ValueError`` whose message names the value."""
 
     def __init__(self, hint: Any) -> None:
         # The type is wrapped in a list, because Pydantic accepts no configuration if the outermost type is a model.
@@ -117,7 +119,8 @@ class Codec:
                 raise ValueError("Pydantic writes a secret as asterisks; let the job read it from its settings")
             (encoded,) = pydantic_core.from_json(text)
             check_json(encoded)
-            # Decode the value as its receiver will, because Pydantic does not validate the fields of an existing model or dataclass.
+            # Decode the value again, as its receiver will, to check it fully. The validation above is not enough, because Pydantic skips
+            # the fields of an existing model or dataclass instance.
             read = type(self._adapter.validate_json(text, by_name=True)[0])
             if (issubclass(read, BaseModel) or is_dataclass(read)) and not isinstance(checked[0], read):
                 raise ValueError(f"a {type(value).__name__} would arrive as a {read.__name__}; tell them apart by a Literal field")
@@ -139,7 +142,9 @@ def _name_error(name: str, error: ValueError) -> ValueError:
 
 
 class Signature:
-    """Converts the arguments of a function to an object by parameter name, and back. Defaults are left to the worker."""
+    """Converts a function's arguments to and from a JSON object whose keys are the parameter names. Omitted arguments are not encoded, so
+    the worker applies their defaults.
+    """
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self._name = name
@@ -184,7 +189,7 @@ class Signature:
             raise WrongArguments(f"{self._name}: {error}") from None
 
     def bind(self, arguments: object) -> Callable[[], Any]:
-        """Returns the function with its decoded arguments."""
+        """Decodes ``arguments``, and returns a callable that calls the function with them."""
         values = self.decode(arguments)
         if self._takes_keywords:
             return partial(self._function, **values)

@@ -13,7 +13,7 @@ class WrongArguments(SchedError, TypeError):
 
 
 class JobFailed(SchedError):
-    """The job has ended without a result. The message has the reason, and a note has the end of its output."""
+    """The job has ended without a result. The message gives the reason, and an exception note holds the last part of the job's output."""
 
 
 class JobCancelled(JobFailed):
@@ -21,7 +21,7 @@ class JobCancelled(JobFailed):
 
 
 class ResultNotStored(SchedError):
-    """The job has finished, but its result was too large, was no JSON, or did not fit its type hint."""
+    """The job has finished, but its result was too large, could not be encoded as JSON, or did not fit its type hint."""
 
 
 class Unreachable(SchedError):
@@ -38,7 +38,7 @@ class CredentialsError(SchedError):
 
 
 class Untrusted(SchedError):
-    """The server does not belong to the token's cluster. It has received no token."""
+    """The server does not belong to the token's cluster. The client has not sent the token to this server."""
 
 
 class Refused(SchedError):
@@ -79,7 +79,7 @@ class Unauthenticated(Refused):
 
 
 class Denied(Refused):
-    """The token's role or its namespaces do not include this, or the rules of the namespace forbid it."""
+    """The token's role or namespaces do not permit the request, or the namespace's rules forbid it."""
 
 
 class Overloaded(Refused):
@@ -98,5 +98,5 @@ _CLASSES = {
 
 
 def from_problem(problem: Mapping[str, Any]) -> Refused:
-    """Returns the exception for a problem document."""
+    """Returns the exception that matches a problem document, the JSON body of an error response."""
     return _CLASSES.get(problem["code"], Refused)(problem)

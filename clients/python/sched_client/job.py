@@ -1,4 +1,4 @@
-"""A job, a call of it, and the handle of an enqueued call."""
+"""Classes for a job, for one call to a job, and for the handle that tracks an enqueued call."""
 
 from __future__ import annotations
 
@@ -31,18 +31,20 @@ from .encoding import (
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
 
 P = ParamSpec("P")
-#: The result of a job, and what a direct call returns. They differ for an ``async`` function.
+#: ``R`` is the job's result type, and ``D`` is the type returned by calling the job directly. They differ for an ``async`` function.
 R = TypeVar("R", covariant=True)
 D = TypeVar("D", covariant=True)
 
-#: Threads for the requests of coroutines. They are a separate pool, so that an outage does not use up the threads of asyncio.
+#: Number of threads that send requests for coroutines. They form a separate pool, so that a cluster outage does not use up asyncio's own
+#: threads.
 ASYNC_REQUESTS_MAX = 32
-#: First and longest poll interval of ``aresult``. It polls, because a request that waits would hold one of these threads.
+#: Initial and maximum poll interval of ``aresult``. That method polls, because a long wait would occupy one of the ``ASYNC_REQUESTS_MAX``
+#: request threads.
 RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
 
 
 class JobOptions(TypedDict, total=False):
-    """Options of :meth:`App.job`, as in the README."""
+    """Options of :meth:`App.job`. The README describes them."""
 
     name: str
     queue: str
@@ -74,7 +76,7 @@ class CallOptions(TypedDict, total=False):
 
 
 class Backend(Protocol):
-    """What jobs need of a :class:`Client`. Tests replace it."""
+    """The subset of :class:`Client` methods that is used by jobs. Tests can provide their own implementation."""
 
     def enqueue(self, document: Mapping[str, Any], /) -> Accepted: ...
     def enqueue_many(self, documents: Iterable[Mapping[str, Any]], /) -> list[Accepted]: ...
@@ -84,7 +86,7 @@ class Backend(Protocol):
 
 
 class JobOwner(Protocol):
-    """An :class:`App`, as its jobs see it."""
+    """The part of an :class:`App` that its jobs use."""
 
     name: str
     jobs: dict[str, Job[..., Any, Any]]
@@ -115,18 +117,18 @@ class Job(Generic[P, R, D]):
             self._policy["group"] = f"{app.name}.{self.name}" + (f":{options['concurrency']}" if "concurrency" in options else "")
         self._policy.update(options.get("policy", {}))
         self._call_options: CallOptions = {}
-        # The signature is read at first use, because a type hint can name a class further down in its module.
+        # Delay reading the signature until its first use, because a type hint can name a class that is defined later in the job's module.
         self._signature = functools.cache(lambda: Signature(self.name, function))
 
     def __repr__(self) -> str:
         return f"<Job {self.app.name}.{self.name}>"
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> D:
-        """Calls the function here and now."""
+        """Calls the function directly in this process, without enqueuing it."""
         return self.function(*args, **kwargs)
 
     def options(self, **options: Unpack[CallOptions]) -> Self:
-        """Returns a copy of the job whose calls have these options."""
+        """Returns a copy of this job that applies these options to each call."""
         _check_names(options, CallOptions)
         options = self._call_options | options
         at = options.get("at")
@@ -143,7 +145,7 @@ class Job(Generic[P, R, D]):
         return job
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
-        """Checks and encodes the arguments, and sends nothing. Raises :class:`WrongArguments`."""
+        """Validates and encodes the arguments, and returns the call without enqueuing it. Raises :class:`WrongArguments`."""
         options = self._call_options
         policy = self._policy | _pick(options, "priority")
         document = {
@@ -163,15 +165,17 @@ class Job(Generic[P, R, D]):
         return Call(self, document)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Stores a call in the cluster. Raises :class:`WrongArguments`, or another :class:`SchedError`."""
+        """Enqueues a call to this job, for a worker to run. Raises :class:`WrongArguments`, or another :class:`SchedError`."""
         return self.prepare(*args, **kwargs).enqueue()
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """:meth:`enqueue` for coroutines. A cancelled call may still be stored."""
+        """Async version of :meth:`enqueue`. If the coroutine is cancelled, the job may still be enqueued."""
         return await offload(self.prepare(*args, **kwargs).enqueue)
 
     def handle(self, id: int) -> Handle[R]:
-        """Returns the handle of an earlier call of this job. For any other id, its methods raise :class:`NotFound`."""
+        """Returns the handle for an earlier call to this job. If
+        ``id`` does not belong to such a call, the handle's methods raise :class:`NotFound`.
+        """
         return Handle(id, self, self.app._backend, _needs_check=True)
 
     def _periodic_document(self) -> dict[str, Any] | None:
@@ -206,14 +210,14 @@ class Call(Generic[R]):
         return self.job._signature().decode(self.document["action"]["payload"]["args"])
 
     def enqueue(self) -> Handle[R]:
-        """Stores the call in the cluster."""
+        """Enqueues the call, for a worker to run."""
         backend = self.job.app._backend
         return Handle(backend.enqueue(self.document).id, self.job, backend)
 
 
 @dataclass(frozen=True)
 class Handle(Generic[R]):
-    """An enqueued call. ``id`` is that of its task."""
+    """Refers to an enqueued job call. ``id`` is the id of the task that the cluster created for the call."""
 
     id: int
     job: Job[..., R, Any] = field(compare=False)
@@ -234,7 +238,7 @@ class Handle(Generic[R]):
         raise error
 
     async def aresult(self, timeout: Duration | None = None) -> R:
-        """:meth:`result` for coroutines."""
+        """Async version of :meth:`result`."""
         timeout = _timeout_seconds(timeout)
         clock = asyncio.get_running_loop().time
         until, pause = float("inf") if timeout is None else clock() + timeout, RESULT_PAUSE_MIN
@@ -251,17 +255,19 @@ class Handle(Generic[R]):
             pause = min(1.5 * pause, RESULT_PAUSE_MAX)
 
     def cancel(self) -> None:
-        """Cancels the call, and stops it if it runs. One that has ended keeps its result."""
+        """Cancels the call, and stops it if it is running. A call that has already ended keeps its result."""
         self._check_job()
         with suppress(WrongState):
             self._backend.dequeue(self.id, kill=True)
 
     async def acancel(self) -> None:
-        """:meth:`cancel` for coroutines."""
+        """Async version of :meth:`cancel`."""
         await offload(self.cancel)
 
     def _check_job(self) -> None:
-        """Rejects a task of another job, so that an id from a user cannot read or cancel unrelated work."""
+        """Raises ``NotFound`` if the task belongs to another job. This keeps a user-supplied id from reading or cancelling
+        unrelated tasks.
+        """
         if not self._needs_check:
             return
         match self._backend.get_task(self.id):
@@ -271,13 +277,13 @@ class Handle(Generic[R]):
 
 
 async def offload(function: Callable[[], R]) -> R:
-    """Makes a blocking request in a thread."""
+    """Runs a blocking function in a thread pool, and awaits its result."""
     return await asyncio.wrap_future(_thread_pool(os.getpid()).submit(contextvars.copy_context().run, function))
 
 
 @functools.cache
 def _thread_pool(process: int) -> ThreadPoolExecutor:
-    """Returns the pool of a process: threads do not survive a fork."""
+    """Returns the thread pool for the given process id. Each process needs its own pool, because threads do not survive a fork."""
     return ThreadPoolExecutor(ASYNC_REQUESTS_MAX, f"sched-{process}")
 
 

@@ -1,4 +1,4 @@
-"""Cluster keys, fingerprints and tokens. The same rules as in the crate ``sched-trust``."""
+"""Cluster keys, fingerprints and tokens. This module follows the same rules as the Rust crate ``sched-trust``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import hmac
 import re
 from dataclasses import dataclass, field, replace
 
-#: Separates keys derived by this program from those that others derive from the same key.
+#: Salt for key derivation. It ensures that other programs derive different keys, even if they start from the same key.
 _SALT = b"sched cluster key 1"
 #: The bytes just before the 32-byte key in ``ECPrivateKey`` (RFC 5915). They occur nowhere earlier in a key file.
 _BEFORE_SCALAR = b"\x02\x01\x01\x04\x20"
@@ -20,12 +20,12 @@ def base32(data: bytes) -> str:
 
 
 def fingerprint_of(certificate: bytes) -> str:
-    """Returns the fingerprint of a certificate in DER: 26 characters for the first 128 bits of its SHA-256."""
+    """Returns the fingerprint of a DER certificate. It is the first 128 bits of the SHA-256 hash, encoded as 26 characters."""
     return base32(hashlib.sha256(certificate).digest()[:16])
 
 
 def parse_fingerprint(text: str) -> str:
-    """Checks a fingerprint. Raises ``ValueError``."""
+    """Validates a fingerprint, and returns it in lower case. Raises ``ValueError`` if it is invalid."""
     if not re.fullmatch(r"[a-z2-7]{26}", text.strip().lower()):
         raise ValueError(f"{text[:100]!r} is not a fingerprint; expected 26 characters from a to z and 2 to 7")
     return text.strip().lower()
@@ -33,7 +33,7 @@ def parse_fingerprint(text: str) -> str:
 
 @dataclass(frozen=True)
 class AccessToken:
-    """What a caller authenticates with. ``repr`` does not show the secret."""
+    """The token that a caller authenticates with. ``repr`` does not show the secret."""
 
     cluster: str
     """Fingerprint of the only cluster to which it may be sent."""
@@ -42,7 +42,9 @@ class AccessToken:
 
     @classmethod
     def parse(cls, text: str) -> AccessToken:
-        """Reads ``sched_FINGERPRINT_ID_SECRET``. Raises ``ValueError``, without the secret in its message."""
+        """Parses a token of the form ``sched_FINGERPRINT_ID_SECRET``. Raises ``ValueError`` if it is invalid. The message never contains
+        the secret.
+        """
         text = text.strip().lower()
         if not text:
             raise ValueError("the token is empty")
@@ -54,7 +56,7 @@ class AccessToken:
         return cls(found[1], int(found[2]), found[3])
 
     def of(self, cluster: str) -> AccessToken:
-        """Returns the token for the same cluster with another fingerprint."""
+        """Returns a copy of this token with its cluster fingerprint replaced by ``cluster``."""
         return replace(self, cluster=cluster)
 
     @property
@@ -64,7 +66,7 @@ class AccessToken:
 
 
 def pem_blocks(text: str) -> list[tuple[str, bytes]]:
-    """Returns tag and content of each block of a file in PEM. Raises ``ValueError``."""
+    """Returns the tag and the decoded content of each block in a PEM file. Raises ``ValueError`` for invalid base64."""
     blocks = re.findall(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", text, re.DOTALL)
     return [(tag, base64.b64decode(body)) for tag, body in blocks]
 
@@ -86,5 +88,5 @@ def _derive(key: bytes, label: bytes) -> bytes:
     """Derives a key of 32 bytes with HKDF-SHA-256 (RFC 5869)."""
     root = hmac.digest(_SALT, key, "sha256")
     info = len(label).to_bytes(8, "big") + label
-    # One hash is enough, so the expansion has one step.
+    # HKDF-Expand needs only one round, because one SHA-256 hash already has 32 bytes.
     return hmac.digest(root, info + b"\x01", "sha256")

@@ -1,4 +1,6 @@
-"""What jobs leave behind in their process, so that the worker can replace it before another job is harmed."""
+"""Detects the threads, processes, open files and memory that jobs leave behind in their process. The worker can then replace the process
+before these leftovers harm another job.
+"""
 
 import asyncio
 import os
@@ -13,14 +15,16 @@ from weakref import WeakKeyDictionary
 from .context import CURRENT, Context
 from .supervisor import find_children
 
-#: A process leaks when its memory has doubled, and has grown by this much.
+#: A process counts as leaking memory if its memory use has doubled and has also grown by this many bytes.
 LEAK_BYTES_MIN = 128 * 1024 * 1024
-#: Shortest time between two readings of the memory, in seconds. Very short jobs share one.
+#: Minimum interval between two measurements of memory use, in seconds. Very short jobs share a measurement.
 MEASURE_INTERVAL_MIN = 0.02
 
 
 class Leftovers:
-    """Compares the process with its state after the import of the application."""
+    """Finds what jobs have left behind in this process. It compares the current state with the state right after the application was
+    imported.
+    """
 
     def __init__(self) -> None:
         self._threads = set(sys._current_frames())
@@ -38,26 +42,30 @@ class Leftovers:
         return task
 
     def may_still_work(self, attempt: Context) -> bool:
-        """Whether an ``async`` job has left a task, or may have left a thread or a process. Only tasks have a known owner."""
+        """Whether work that an ``async`` job started may still be running. Asyncio tasks count only if this attempt created them. Leftover
+        threads and processes always count, because their creator is unknown.
+        """
         has_task = any(owner is attempt and not task.done() for task, owner in self._task_owners.items())
         return has_task or self.has_threads() or self.has_processes()
 
     def has_processes(self) -> bool:
-        """Whether this process has children, or its supervisor has adopted some."""
+        """Whether this process has child processes, or its supervisor has adopted orphaned processes."""
         with suppress(ChildProcessError, AttributeError):
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             return True
         return len(find_children(os.getppid())) > 1
 
     def has_threads(self) -> bool:
-        """Whether threads that jobs have started are at work."""
+        """Whether any thread that a job started is still busy."""
         if threading.active_count() == 1:
             return False
-        # An idle thread of an executor waits in this function.
+        # Skip threads that are in `_worker`, because idle threads of a `ThreadPoolExecutor` wait in that function.
         return any(thread not in self._threads and frame.f_code.co_name != "_worker" for thread, frame in sys._current_frames().items())
 
     def find_leak(self, job: str) -> str:
-        """Describes a leak after a call of a job, or returns an empty string."""
+        """Checks for leaked files or memory after a job has run. Returns a description of the leak, or an empty string if there
+        is no leak.
+        """
         try:
             # A new descriptor gets the lowest free number, so that number estimates how many files are open.
             os.close(files := os.dup(2))
@@ -70,7 +78,8 @@ class Leftovers:
         except OSError as error:
             return f"it cannot use its files: {error}"
         if job not in self._seen_jobs:
-            # A first call may load modules or a model, which a new process would only load again.
+            # Memory growth during a job's first call does not count as a leak. That call may load modules or a model, which a replacement
+            # process would load too.
             self._seen_jobs.add(job)
             self._normal_bytes += max(0, self._last_bytes - before)
         if self._last_bytes > self._normal_bytes + max(self._normal_bytes, LEAK_BYTES_MIN):

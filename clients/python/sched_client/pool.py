@@ -1,7 +1,7 @@
-"""A worker's child processes, and the attempts in them. No code of the application runs in this process.
+"""Manages a worker's child processes and the attempts that run in them. The parent process runs no application code.
 
-A stop interrupts a job at an arbitrary point, and can leave threads, processes and half-used connections. So its process is replaced, and
-its end is reported only when the supervisor of that process has exited.
+Stopping a job interrupts it at an arbitrary point, which can leave threads, processes and half-used connections behind. So the pool
+replaces the job's process, and reports the job's end only after that process's supervisor has exited.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ log = logging.getLogger("sched_client.worker")
 
 #: Time in which a stopped job, or a process without jobs, can clean up before it is killed.
 KILL_DELAY = 3.0
-#: A worker starts no attempt if its last successful poll was sent longer ago than this.
+#: A worker starts attempts only if it sent its last successful poll within this many seconds.
 CONTACT_AGE_MAX = 4.0
-#: How many suspects are remembered: runs that may have crashed or blocked a shared process, and so run alone next time.
+#: Maximum number of remembered suspects. A suspect is a run that may have crashed or blocked a shared process. It runs alone next time.
 SUSPECTS_MAX = 1000
 #: If a job in a shared process takes longer than this to stop, another job may be blocking their event loop.
 PROMPT_STOP_MAX = 0.5
-#: If replacing a process takes longer than this, the worker stops offering its slots, so that other workers get the jobs.
+#: If replacing a process takes longer than this, the worker stops offering that process's slots, so that other workers get the jobs.
 VACANCY_MAX = 5.0
-#: First and longest pause after a process could not import the application.
+#: Initial and maximum delay before a retry, after a process has failed to import the application.
 IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
 
 
 @dataclass(eq=False, slots=True)
 class Attempt:
-    """An attempt that the worker holds."""
+    """An attempt that the cluster has assigned to this worker."""
 
     id: str
     start: dict[str, Any]
@@ -64,7 +64,7 @@ class Attempt:
     """The report for the cluster, set when the attempt has ended."""
 
     def limit(self, name: str) -> float:
-        """Returns one of its limits in seconds."""
+        """Returns the attempt's limit with this name, in seconds. Returns infinity if that limit is not set."""
         return float(self.start.get(f"{name}_ms", math.inf)) / 1000
 
     def output_fields(self) -> dict[str, Any]:
@@ -72,7 +72,7 @@ class Attempt:
 
 
 class Child(asyncio.BufferedProtocol):
-    """A process that runs jobs: the channel to it, and the pipe to its supervisor."""
+    """The parent's handle for a child process that runs jobs. It holds the channel to the child, and the pipe to the child's supervisor."""
 
     channel: asyncio.Transport
 
@@ -115,7 +115,7 @@ class Child(asyncio.BufferedProtocol):
                 self._deadline = deadline
 
     def retire(self) -> None:
-        """Gives the process no further job, and asks it to exit if none runs."""
+        """Stops giving jobs to the process, and asks it to exit if it is not running a job."""
         self.is_ready = False
         if not self.pid:
             self.exit_by = 0
@@ -126,7 +126,9 @@ class Child(asyncio.BufferedProtocol):
 
 
 class Pool:
-    """Starts attempts in their order, enforces their limits, and calls ``on_end`` when one has a report."""
+    """Starts attempts in order of arrival, and enforces their limits. Calls ``on_end`` whenever an attempt has ended and its report is
+    ready.
+    """
 
     def __init__(self, target: str, worker: str, processes: int, slots: int, on_end: Callable[[], None]) -> None:
         self.app: asyncio.Future[dict[str, Any]] = asyncio.Future()
@@ -150,7 +152,7 @@ class Pool:
 
     @property
     def slots(self) -> int:
-        """The slots, without the share of the processes that cannot import the application."""
+        """Number of usable slots. If some child processes fail to import the application, their share of the slots is not counted."""
         missing = sum(now() - since > VACANCY_MAX for since in self._vacant_since.values())
         return math.ceil(self._slots * (self._processes - missing) / self._processes)
 
@@ -165,7 +167,9 @@ class Pool:
             self._waiting.append(attempt)
 
     def start_waiting(self) -> None:
-        """Starts attempts while there are slots. Only ``async`` jobs share a process, and only if none is free."""
+        """Starts waiting attempts while slots are free. Only ``async`` jobs can share a process, and they do so only if no
+        process is idle.
+        """
         while self._waiting and self._running < self._slots and now() - self.contact_at <= CONTACT_AGE_MAX:
             attempt = self._waiting[0]
             may_share = attempt.start["is_async"] and self._slots > self._processes and attempt.start["run"] not in self._suspects
@@ -188,7 +192,7 @@ class Pool:
         return any(attempt.start["run"] == run for child in self._children for attempt in child.attempts.values())
 
     def stop(self, attempt: Attempt, reason: str, outcome: str = "stopped") -> None:
-        """Asks a running attempt to end, or refuses a waiting one."""
+        """Asks the attempt to stop if it is running, or refuses it if it has not started."""
         if attempt.report or attempt.verdict:
             return
         if attempt.child is None:
@@ -197,12 +201,14 @@ class Pool:
             return
         attempt.verdict = {"outcome": outcome, "reason": reason}
         attempt.stopped_at = now()
-        # Its process may have to be killed, so it gets no further jobs.
+        # Give the attempt's process no further jobs, because the process may have to be killed.
         attempt.child.is_shared = False
         attempt.child.channel.write(encode_message("stop", attempt.id, None))
 
     def refuse_beyond(self, prefetch: int) -> None:
-        """Gives back the newest waiting attempts, so that they do not wait behind slow jobs."""
+        """Hands the newest waiting attempts back to the cluster, so that they do not wait behind slow jobs. Keeps enough attempts to fill
+        the free slots, plus ``prefetch`` more.
+        """
         for attempt in list(self._waiting)[max(0, self.slots - self._running) + prefetch :]:
             self.stop(attempt, "it was prefetched, and the worker is busy")
 
@@ -258,7 +264,7 @@ class Pool:
             await asyncio.sleep(pause)
 
     async def _run_child(self, place: int) -> Child:
-        """Starts a process, and returns when nothing of it runs any more."""
+        """Starts a child process, and returns when the child and its supervisor have exited."""
         (ours, theirs), (their_deadlines, deadlines) = socket.socketpair(), os.pipe()
         os.set_blocking(deadlines, False)
         passed = (their_deadlines, theirs.detach())
@@ -299,16 +305,20 @@ class Pool:
             self._handle_return(child, attempt, *value)
 
     def _handle_return(self, child: Child, attempt: Attempt, report: dict[str, Any], damage: str, has_threads: bool) -> None:
-        """Handles the end of a job's function. ``damage`` says why its process should be replaced."""
+        """Handles the message that a job's function has returned or raised. If ``damage`` is not empty, it says why the job's process must
+        be replaced.
+        """
         attempt.has_returned, child.has_threads = True, has_threads
-        # A job that finishes while it is stopped need not run again.
+        # If the worker has stopped the job, report the worker's verdict instead of the job's own outcome. The exception is a job that
+        # finished despite the verdict "stopped", because it need not run again.
         if attempt.verdict and (attempt.verdict["outcome"], report["outcome"]) != ("stopped", "finished"):
             report = attempt.verdict
         if damage:
             log.warning("replacing a process after %s: %s", job_name(attempt.start.get("payload")), damage)
         is_alone = len(child.attempts) == 1
         if (attempt.verdict and (damage or is_alone)) or (damage and is_alone and report["outcome"] == "failed"):
-            # Report the attempt only when its process has ended, so that nothing of it runs beside the next attempt.
+            # Delay the report until the process has exited, so that leftovers from this attempt cannot run at the same time as the next
+            # attempt.
             attempt.verdict, child.is_ready = report, False
         else:
             self._end(attempt, report)
@@ -319,7 +329,9 @@ class Pool:
         self.start_waiting()
 
     def _end_orphans(self, child: Child, cause: str) -> None:
-        """Reports the attempts of a dead process. If several could be the cause, none loses a try, and each runs alone next time."""
+        """Reports the attempts that were running in a process that has died. If several jobs could have caused the crash, it does not count
+        as a try for any of them, and each job gets a process to itself next time.
+        """
         orphans = list(child.attempts.values())
         if child.is_killed:
             report = {"outcome": "stopped", "reason": "its process was killed: a lease was about to end, or another job did not stop"}

@@ -9,6 +9,6 @@ from . import Client, testing
 
 @pytest.fixture
 def sched_node() -> Iterator[Client]:
-    """The client of an empty node, which apps and workers use during the test."""
+    """Starts an empty node, and yields a client for it. Apps and workers use this node during the test."""
     with testing.node() as client:
         yield client

@@ -1,7 +1,8 @@
-"""Keeps a closed, stalled or full log from harming a worker and its jobs.
+"""Protects a worker and its jobs if the worker's log is closed, stalled or full.
 
-Standard output and error become pipes, which all processes of the worker inherit. One thread always empties such a pipe, and another writes
-to the real log. What the log does not take is dropped and counted. The cluster gets the output of runs in another way.
+Standard output and error become pipes, which all processes of the worker inherit. For each pipe, one thread reads continuously, and a
+second thread writes the data to the real log. Output that the log cannot accept is dropped and counted. The output that the cluster stores
+for a run does not pass through these pipes.
 """
 
 import os
@@ -13,18 +14,20 @@ from queue import SimpleQueue
 
 #: Maximum amount of output that is buffered for a slow log.
 BACKLOG_BYTES_MAX = 8 * 1024 * 1024
-#: Time for the last lines when the worker exits, in seconds.
+#: How long an exiting worker waits for its last lines of output to be written, in seconds.
 FLUSH_TIMEOUT = 2.0
 
 
 class Relay:
-    """Stands between some descriptors and the log that they have in common."""
+    """Relays output to a log. The given file descriptors must all write to that log. They are redirected into a pipe, and the pipe's data
+    is copied to the log.
+    """
 
     def __init__(self, *descriptors: int) -> None:
         self._descriptors = descriptors
         self._log = os.dup(descriptors[0])
         self._chunks = SimpleQueue[bytes]()
-        # Each counter has one thread that changes it.
+        # The counters need no lock, because each counter is changed by only one thread.
         self._queued = self._handled = self._overflowed = 0
         self._pipe, entry = os.pipe()
         self._redirect(entry)
@@ -72,7 +75,7 @@ class Relay:
 
 @contextmanager
 def relayed_output() -> Iterator[None]:
-    """Relays standard output and error. If both go to one log, they share a pipe, which keeps their order."""
+    """Relays standard output and standard error. If both go to the same log, they share one pipe, so that their lines stay in order."""
     # Open /dev/null for each closed standard descriptor. Otherwise the next socket would get that number.
     while (spare := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass

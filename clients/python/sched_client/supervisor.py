@@ -1,9 +1,10 @@
-"""The parent of a process that runs jobs. When that process ends, this one kills all that it has started, and only then exits.
+"""The supervisor, which is the parent of a process that runs jobs. When the job process ends, the supervisor kills all descendants of that
+process, and only then exits.
 
-The worker writes deadlines into a pipe. The supervisor also kills the process when the latest deadline passes or the pipe closes. So no
-job outlives its lease or its worker, even if the worker is frozen and the job holds the interpreter lock.
+The worker writes deadlines into a pipe. The supervisor also kills the process when the latest deadline passes or the pipe closes. So no job
+outlives its lease or its worker, even if the worker is frozen and the job holds the interpreter lock.
 
-It runs as a script and imports nothing of this package, which keeps it small.
+The supervisor runs as a script and imports nothing from this package, which keeps it small.
 """
 
 import math
@@ -16,7 +17,8 @@ import time
 from contextlib import suppress
 
 DEADLINE = struct.Struct("d")
-#: Longest wait for killed processes. One that hangs in the kernel, or belongs to another user, must not keep its slot.
+#: Maximum time to wait for killed processes to exit. A process that hangs in the kernel, or belongs to another user, must not occupy a
+#: worker slot for ever.
 REAP_TIMEOUT = 10.0
 #: A clock that keeps counting while this machine is suspended, because leases run out then too.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -44,7 +46,9 @@ def main(deadlines: int, channel: int, command: list[str]) -> None:
 
 
 def _adopt_orphans() -> None:
-    """Makes this process the parent of descendants that lose theirs. Without Linux or ctypes, only the process group is killed."""
+    """Makes this process a subreaper, so that it adopts orphaned descendants and can kill them. This needs Linux and ctypes. Otherwise the
+    supervisor can kill only the child's process group.
+    """
     with suppress(ImportError, AttributeError):
         import ctypes
 
@@ -52,7 +56,9 @@ def _adopt_orphans() -> None:
 
 
 def _wait(child: int, deadlines: int, signals: int) -> int | None:
-    """Returns the child's exit code, or ``None`` when it must be killed."""
+    """Waits for the child to exit, and returns its exit code. Returns ``None`` if the child must be killed, because the deadline has passed
+    or the worker's pipe has closed.
+    """
     deadline, poller = math.inf, select.poll()
     for descriptor in (deadlines, signals):
         poller.register(descriptor, select.POLLIN)
@@ -70,7 +76,7 @@ def _wait(child: int, deadlines: int, signals: int) -> int | None:
 
 
 def _kill_descendants(group: int) -> None:
-    """Kills a process group, and then one generation of adopted processes after the other."""
+    """Kills a process group. Then keeps killing the orphans that this process adopts, until no child is left or the timeout passes."""
     until, targets = now() + REAP_TIMEOUT, [-group]
     with suppress(ChildProcessError):
         while now() < until:
@@ -84,7 +90,9 @@ def _kill_descendants(group: int) -> None:
 
 
 def find_children(parent: int) -> list[int]:
-    """Returns the children of a process with one thread. Some kernels lack the list, and then all processes are read."""
+    """Returns the child process ids of a single-threaded process. If the kernel does not provide the
+    ``children`` file, scans all processes in ``/proc`` instead.
+    """
     with suppress(OSError), open(f"/proc/{parent}/task/{parent}/children") as listed:
         return list(map(int, listed.read().split()))
     children = []

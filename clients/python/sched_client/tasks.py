@@ -7,8 +7,8 @@
 >>> SamplePeriodicTask("MINUTELY", bysecond=(40,)).document()["schedule"]
 {'rrule': ['FREQ=MINUTELY;BYSECOND=40']}
 
-What a task does is data, not a method of the object: the cluster runs it long after this process has ended. Your own work is a
-command, or a job of an :class:`~sched_client.App`.
+A task's action is described as data and not as a method, because the cluster runs the task long after this process has ended. To run your
+own code, use a command, or a job of an :class:`~sched_client.App`.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ Instant = datetime | str
 class Task:
     """A task document, as an object. ``id`` is set by :meth:`Client.enqueue <sched_client.Client.enqueue>`.
 
-    ``action`` and ``policy`` are those of a task document (docs/reference/tasks.md): ``{"queue": "images", "payload": {...}}``,
-    ``{"tries": 3}``. ``name`` is unique in the namespace.
+    ``action`` and ``policy`` have the same form as in a task document (docs/reference/tasks.md): ``{"queue": "images", "payload": {...}}``,
+    ``{"tries": 3}``. ``name``
+    is unique in the namespace.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Task:
         }
         return {field: value for field, value in fields.items() if value}
 
-    # The accessors of Indico's tasks.
+    # Accessors with the method names that Indico's task classes use.
 
     def getId(self) -> int | None:
         """Returns the id, once the task is enqueued."""
@@ -75,20 +76,20 @@ class Task:
 
 
 class OneShotTask(Task):
-    """Runs once: at ``start``, or at once without one."""
+    """Runs once, at ``start``. If ``start`` is omitted, the task runs immediately."""
 
     def __init__(self, start: Instant | None = None, action: Mapping[str, Any] | None = None, **options: Any) -> None:
         super().__init__(action or {}, {} if start is None else {"at": start}, **options)
 
     def getStartOn(self) -> Instant | None:
-        """Returns when it is to run."""
+        """Returns the task's start time, or ``None`` if it runs immediately."""
         return self.schedule.get("at")
 
 
 class PeriodicTask(Task):
-    """Runs by a rule, given as ``dateutil.rrule.rrule`` takes it: ``PeriodicTask(rrule.DAILY, byhour=9, action=…)``.
+    """Runs by a recurrence rule, with the same arguments as ``dateutil.rrule.rrule``: ``PeriodicTask(rrule.DAILY, byhour=9, action=…)``.
 
-    A ``dtstart`` that is not given is the moment of acceptance. Times are in UTC unless ``tz`` names a zone.
+    ``dtstart`` defaults to the time at which the cluster accepts the task. Times are in UTC unless ``tz`` names a zone.
     """
 
     def __init__(
@@ -114,14 +115,14 @@ class PeriodicTask(Task):
 
 
 class SampleOneShotTask(OneShotTask):
-    """Does nothing, once."""
+    """A sample task that runs once and does nothing."""
 
     def __init__(self, start: Instant | None = None, **options: Any) -> None:
         super().__init__(start, {"sample": "ok"}, **options)
 
 
 class SamplePeriodicTask(PeriodicTask):
-    """Does nothing, by a rule."""
+    """A sample task that does nothing. A recurrence rule defines its schedule."""
 
     def __init__(self, frequency: int | str, **options: Any) -> None:
         super().__init__(frequency, {"sample": "ok"}, **options)
@@ -154,7 +155,9 @@ class SendMailTask(OneShotTask):
 
 
 class AlarmTask(SendMailTask):
-    """Sends a mail ``before`` an event, which :meth:`Client.move_task <sched_client.Client.move_task>` moves with the event."""
+    """Sends a mail ahead of an event, with ``before`` as the lead time. If the event is rescheduled, pass its new time to
+    :meth:`Client.move_task <sched_client.Client.move_task>`.
+    """
 
     def __init__(self, event: Instant, before: timedelta | str, **options: Any) -> None:
         super().__init__(event, **options)
@@ -194,7 +197,7 @@ nowutc = now
 
 
 def _rule_text(frequency: Any, options: Mapping[str, Any]) -> tuple[str, Instant | None]:
-    """Returns the RRULE of dateutil's arguments, and its dtstart.
+    """Converts dateutil-style arguments to an RRULE string. Returns that string and ``dtstart``.
 
     ``frequency`` is one of dateutil's constants (``rrule.MINUTELY``), its name, or a string that is a rule already.
     """

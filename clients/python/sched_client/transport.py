@@ -1,9 +1,10 @@
-"""Requests to a cluster: kept connections, the choice of a node, and repeats with one idempotency key.
+"""Sends requests to a cluster. It reuses connections, chooses a node, and retries a request with the same idempotency key.
 
-Two things keep an outage from spreading. Repeats have a budget, so the load on the cluster does not grow with the waiting callers.
-And a circuit breaker opens when a request has reached its deadline: further ones fail at once, while a thread looks for the cluster.
+Two mechanisms keep an outage from spreading. Retries have a budget, so the load on the cluster does not grow with the number of waiting
+callers. And a circuit breaker opens when a request reaches its deadline. Later requests then fail immediately, while a background thread
+probes the cluster.
 
-It takes no locks, so threads, greenlets and forked processes can share it.
+The transport takes no locks, so threads, greenlets and forked processes can share it.
 """
 
 import http.client
@@ -25,23 +26,29 @@ from .errors import Overloaded, Refused, SchedError, Unauthenticated, Unreachabl
 
 PORT_DEFAULT = 7400
 ENDPOINT_DEFAULT = f"127.0.0.1:{PORT_DEFAULT}"
-#: Timeout for one node, in seconds. A large request gets extra time, for an upload at this rate.
+#: Timeout for one node, in seconds, and the assumed upload speed. A large request gets as much extra time as its upload takes at that
+#: speed.
 NODE_TIMEOUT, BYTES_PER_SECOND = 2.0, 50_000
-#: First and longest pause after all nodes have failed.
+#: Initial and maximum pause before a retry, after a request has failed on all nodes.
 PAUSE_MIN, PAUSE_MAX = 0.05, 0.5
-#: Time for which a node that did not respond is not preferred, even if the others name it as their leader.
+#: How long the client prefers other nodes over a node that did not respond. This applies even if the other nodes name that node as their
+#: leader.
 AVOID_SECONDS = 30.0
-#: Idle connections for each node: enough for the threads of a web server.
+#: Maximum number of idle connections per node. This is enough for the threads of a web server.
 IDLE_MAX = 32
-#: Lifetime of an idempotency key: half of the ten minutes that nodes accept, so that this clock may be wrong in either direction.
+#: Lifetime of an idempotency key. Nodes accept up to ten minutes. Using half of that tolerates a client clock that is either ahead or
+#: behind.
 KEY_LIFETIME_MS = 5 * 60 * 1000
-#: Size of the retry budget, and the tokens added each second and by each success. A token pays for one more round of all nodes.
+#: The retry budget is a token bucket. These are its capacity, the tokens added per second, and the tokens added per successful request.
+#: Trying all nodes once more costs one token.
 TOKENS_MAX, TOKENS_PER_SECOND, TOKENS_PER_ANSWER = 32.0, 4.0, 2.0
-#: The breaker closes by itself this long after a failed probe, because a host may freeze the thread that probes.
+#: The circuit breaker lets requests through again this long after a failed probe. It cannot rely on the next probe, because the host may
+#: freeze the probing thread.
 BREAKER_SECONDS = 10.0
-#: A cheap request that needs a quorum, and the longest pause before it.
+#: The request that probes whether the cluster is available, and the longest pause before each probe. The request is cheap, and succeeds
+#: only if there is a quorum.
 PROBE_PATH, PROBE_PAUSE_MAX = "/v1/tasks?limit=1", 1.0
-#: Probes end when no request was made for this long.
+#: The client stops probing the nodes once the application has made no request for this long.
 PROBING_SECONDS = 300.0
 
 
@@ -62,7 +69,7 @@ class RetryBudget:
 
 
 class Transport:
-    """Connections to the given nodes. It prefers the leader, and dials no other address."""
+    """Manages the connections to the given nodes. It prefers the leader, but never connects to an address that is not in the list."""
 
     def __init__(self, endpoints: str | Iterable[str] | None, token: str | None) -> None:
         self._credentials = Credentials(token)
@@ -86,9 +93,10 @@ class Transport:
     def request(
         self, method: str, path: str, body: bytes, *, deadline: float, wait: float = 0, check: Callable[[Any], None] | None = None
     ) -> Any:
-        """Asks one node after the other, for ``deadline`` seconds.
+        """Sends a request, and retries it on one node after another for up to ``deadline`` seconds.
 
-        ``wait`` is the time for which a node holds the response back. ``check`` raises a rejection that is part of a successful response.
+        ``wait`` is how long a node may delay its response in a long poll. ``check`` is called with a successful response, and raises an
+        error if the body contains a rejection.
         """
         self._requested_at = time.monotonic()
         if self._requested_at < self._broken_until and self._process == os.getpid():
@@ -103,12 +111,12 @@ class Transport:
     def _open_breaker(self) -> None:
         was_closed, self._broken_until = self._broken_until <= time.monotonic(), time.monotonic() + BREAKER_SECONDS
         if was_closed:
-            # No thread can start while the interpreter exits.
+            # Ignore the `RuntimeError` that starting a thread raises while the interpreter is exiting.
             with suppress(RuntimeError):
                 threading.Thread(target=self._probe, name="sched-probe", daemon=True).start()
 
     def _probe(self) -> None:
-        """Asks one node after the other. Any good response closes the breaker."""
+        """Probes one node after another while the circuit breaker is open. Any response other than a server error closes the breaker."""
         while time.monotonic() < min(self._broken_until, self._requested_at + PROBING_SECONDS):
             self._broken_until = time.monotonic() + BREAKER_SECONDS
             time.sleep(PROBE_PAUSE_MAX * random.uniform(0.5, 1))
@@ -125,7 +133,8 @@ class Transport:
         while True:
             for address in dict.fromkeys([self.preferred, *self.addresses]):
                 left = until - time.monotonic()
-                # A request that the deadline cuts short would only turn "not sent" into "outcome unknown".
+                # Give up if too little time is left. Another request would probably time out, which would change the error from "not sent"
+                # to "outcome unknown".
                 if failures and left < min(NODE_TIMEOUT, deadline / 10):
                     raise _final_error(failures, deadline, is_unknown and bool(key))
                 try:
@@ -145,7 +154,7 @@ class Transport:
                 except (Unreachable, Untrusted) as error:
                     failures[address] = error
                     is_unknown |= isinstance(error, Unreachable) and error.outcome_unknown
-                    # The cluster may only be slow, and then each repeat adds to its load.
+                    # Allow more time after a timeout, because the cluster may just be slow, and each retry adds to its load.
                     if isinstance(error.__cause__, TimeoutError):
                         timeout += NODE_TIMEOUT
             if not is_unknown and all(isinstance(error, Untrusted) for error in failures.values()):
@@ -157,13 +166,14 @@ class Transport:
                     break
 
     def send(self, address: str, method: str, path: str, body: bytes, timeout: float, key: str = "") -> Any:
-        """Asks one node once. Returns the response's JSON, or else its text."""
+        """Sends a request to one node, without retries. Returns the parsed JSON of the response, or its text if it is not JSON."""
         connection, sent_at = None, time.monotonic()
         try:
             connection = self._take_connection(address, min(timeout, 2 * NODE_TIMEOUT))
             response, content = connection.exchange(method, path, body, key, timeout)
         except (OSError, http.client.HTTPException, Untrusted) as error:
-            # If the node has responded to others meanwhile, only this connection is bad. Keep the rest, because handshakes are expensive.
+            # Drop the node's idle connections only if it has responded to no other request meanwhile. Otherwise only this connection is
+            # bad, and new TLS handshakes are expensive.
             if self._answered_at[address] < sent_at:
                 self._avoid_until[address] = time.monotonic() + AVOID_SECONDS
                 self._idle[address].clear()
@@ -195,7 +205,7 @@ class Transport:
 
     def _take_connection(self, address: str, timeout: float) -> Connection:
         if self._process != os.getpid():
-            # A fork copies the open breaker, but not the thread that would close it.
+            # Reset the circuit breaker after a fork, because the new process lacks the probe thread that would close it.
             self._broken_until = -math.inf
             self.drop_connections()
         while True:
@@ -240,7 +250,7 @@ def _authority(endpoint: str) -> str:
     if text.startswith("http://"):
         raise ValueError(f"endpoint {endpoint!r}: nodes always use TLS; leave out `http://`")
     text = text.removeprefix("https://").rstrip("/")
-    # An IPv6 address keeps its colons inside brackets.
+    # Split off the port. If `]` follows the last colon, that colon is part of an IPv6 address, and there is no port.
     host, colon, port = text.rpartition(":")
     if not colon or "]" in port:
         host, port = text, str(PORT_DEFAULT)

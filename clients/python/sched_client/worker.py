@@ -1,4 +1,6 @@
-"""A worker's session with the cluster: the loop of ``POST /v1/poll`` in docs/reference/http-workers.md, periodic jobs, and the shutdown."""
+"""Runs a worker's session with the cluster. It calls ``POST /v1/poll`` in a loop (see docs/reference/http-workers.md), registers the
+periodic jobs, and handles the shutdown.
+"""
 
 import asyncio
 import hashlib
@@ -26,27 +28,32 @@ from .transport import PAUSE_MIN
 
 #: Interval between checks of the attempts' limits, in seconds.
 TICK = 0.1
-#: Timeouts of a poll. A node holds it for 2 s, or 1 s if the worker has attempts. Their lease leaves time to try two more nodes.
+#: Poll timeouts for an idle and a busy worker. A node holds a poll open for 2 s, or for 1 s if the worker has attempts. After a timeout,
+#: the attempts' lease still leaves time to try two more nodes.
 POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
-#: Longest pause after all nodes have failed. It is a fifth of a new leader's grace period for workers.
+#: Maximum pause before the next poll after all nodes have failed. It is a fifth of the time that a new leader gives workers to reconnect.
 POLL_PAUSE_MAX = 2.0
-#: How long to wait for new jobs to end before the next poll, so that the results of short jobs share that request.
+#: How long the worker delays the next poll after it has started jobs, so that short jobs can end and their results can share that request.
 LINGER = 0.002
-#: The default prefetch is the number of jobs done in this window. It is rounded down to a step, as each change costs a commit.
+#: By default, the worker prefetches as many jobs as it completed in the last `PREFETCH_WINDOW` seconds. That number is rounded down to a
+#: value in `PREFETCH_STEPS`, because the cluster must commit each change.
 PREFETCH_WINDOW, PREFETCH_STEPS = 0.25, (0, 16, 64, 256)
-#: Maximum size of results and output in one request. It is well below the nodes' 4 MiB, and a slow link can send it in time.
+#: Maximum size of results and output in one request. It is well below the nodes' limit of 4 MiB, and small enough to arrive in time over a
+#: slow link.
 REPORT_BYTES_MAX = 1024 * 1024
 #: Timeout for delivering the last results at a shutdown. It equals the default lease, after which the runs go to other workers.
 DELIVERY_TIMEOUT = 10.0
-#: Time without contact before the first warning, and interval of further warnings. An election is too short to cause one.
+#: How long the worker must be without contact before it logs a warning, and the interval between further warnings. A leader election is too
+#: short to cause a warning.
 WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
-#: Intervals at which the periodic jobs are sent: after the cluster has applied them, and before.
+#: How often the worker sends its periodic jobs to the cluster.
+#: ``PERIODIC_RETRY`` applies until the cluster has applied them, and ``PERIODIC_INTERVAL`` afterwards.
 PERIODIC_INTERVAL, PERIODIC_RETRY = 60.0, 2.0
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The command line of a worker."""
+    """A worker's settings, from its command line."""
 
     target: str
     name: str
@@ -78,7 +85,7 @@ class Worker:
         self._has_failed = False
 
     async def run(self) -> int:
-        """Works until a signal or a lasting error, and returns the exit code."""
+        """Runs the worker until a signal or a permanent error stops it, and returns the exit code."""
         is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
         for number in (signal.SIGTERM, signal.SIGINT, *([] if is_under_nohup else [signal.SIGHUP])):
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
@@ -88,7 +95,7 @@ class Worker:
             if self._settings.prefetch is None:
                 helpers.append(group.create_task(self._adapt_prefetch()))
             await self._drain_on_error(self._serve())
-            # Attempts remain only if the cluster has rejected the worker, or cannot be reached.
+            # Stop any attempts that are still running. Such attempts exist only if the cluster has rejected the worker or is unreachable.
             self._stop_at = now()
             if not self._pool.is_idle:
                 self._idle.clear()
@@ -135,7 +142,7 @@ class Worker:
                 if isinstance(error, Untrusted) and not self._connected.is_set():
                     strangers.add(address)
                 if _is_lasting(error):
-                    # One node may be behind, and not know the token yet.
+                    # Try the other nodes before giving up, because this node may lag behind and not know the token yet.
                     refusers.add(address)
                     transport.prefer_next(address)
                 is_refused = 2 * len(refusers) > len(transport.addresses)
@@ -153,12 +160,13 @@ class Worker:
         """Sends one poll, and applies its response. A waiting poll is abandoned if an attempt ends or a shutdown begins."""
         request = self._build_request(is_leaving)
         is_urgent = failures > 0 or not self._connected.is_set()
-        # After three failures the cluster may only be slow, and a request that is given up adds to its load.
+        # Use a longer timeout after three failures, because the cluster may just be slow, and abandoned requests add to its load.
         timeout = CONTACT_AGE_MAX if failures >= 3 else POLL_TIMEOUT_BUSY if self._pool.held else POLL_TIMEOUT_IDLE
         path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
         self._news, sent_at = asyncio.Future(), now()
         answer = _in_thread(partial(self._client._transport.send, address, "POST", path, to_json(request), timeout))
-        # Never abandon a poll that carries results: its response takes only one commit, and further results gather meanwhile.
+        # Never abandon a poll that carries results. The node responds as soon as it has committed them, and results that arrive meanwhile
+        # go into the next poll.
         if not (request["ended"] or is_leaving or is_urgent):
             await _first_of(answer, self._news)
             if answer.cancel():
@@ -197,7 +205,7 @@ class Worker:
         for start in answer["start"]:
             pool.add(start)
         for id in answer["stop"]:
-            # Add the attempt in case it is unknown, so that `stop` reports it as refused.
+            # The pool may not know this attempt. Add it first, so that `pool.stop` reports an unknown attempt as refused.
             pool.add({"attempt": id})
             pool.stop(pool.held[id], "the cluster has asked for its end")
         for id in answer["recorded"]:
@@ -218,7 +226,8 @@ class Worker:
                     log.info("periodic jobs: %s", {key: names for key, names in answer.items() if names})
                 previous, pause = answer, PERIODIC_RETRY if answer["waiting_for"] else PERIODIC_INTERVAL
             except SchedError as error:
-                # The role `worker` is enough for an application without periodic jobs.
+                # Ignore a missing permission if there are no periodic jobs to register, so that a token with the role `worker` is enough
+                # for such an application.
                 if isinstance(error, Denied) and not app["periodic"]:
                     return
                 if isinstance(error, (Denied, Invalid)) and previous is None:
@@ -253,7 +262,7 @@ class Worker:
             self._drain(self._settings.grace)
 
     def _on_signal(self, number: int) -> None:
-        # SIGTERM can come twice for one stop: from systemd, and passed on by a launcher.
+        # Ignore a repeated SIGTERM, because one shutdown can deliver it twice: directly from systemd, and forwarded by a launcher.
         if self._is_draining and number != signal.SIGINT:
             log.info("already stopping; SIGINT stops the running jobs")
             return
@@ -296,7 +305,7 @@ async def _first_of(*futures: asyncio.Future[Any]) -> None:
 
 
 def _in_thread(request: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Makes a request in a daemon thread. With a thread pool, an abandoned request would delay the exit."""
+    """Makes a request in a daemon thread. It uses no thread pool, because an abandoned request in a pool would delay the process's exit."""
     future = Future[Any]()
     future.set_running_or_notify_cancel()
 

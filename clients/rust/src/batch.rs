@@ -1,4 +1,4 @@
-//! Many tasks at once: in one batch, or batch after batch.
+//! Submits many tasks at once, as a single batch or as a stream of batches.
 //!
 //! A batch shares one round trip, which makes it much faster than single calls. It is not a transaction: each task has its own request key
 //! and its own result.
@@ -15,15 +15,15 @@ use sched_proto::convert::{self, is_retryable};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
 
-/// Batches of [`Client::submit_all`] in flight at once: enough to keep a leader busy while one reply travels.
+/// Number of batches that [`Client::submit_all`] keeps in flight. It is enough to keep the leader busy while a reply is on its way.
 const BATCHES_IN_FLIGHT: usize = 4;
 
 impl Client {
-    /// Submits tasks in one batch. Each is accepted or rejected on its own, and the results have the order of the input.
+    /// Submits tasks in one batch. Each task is accepted or rejected separately, and the results are in the order of the input.
     ///
     /// # Errors
     ///
-    /// When no task got a reply. All other errors are in the results of the tasks that they concern.
+    /// Fails only if no task got a reply. Any other error is returned as the result of the task that it concerns.
     pub async fn submit_many(
         &self,
         submissions: &[Submission],
@@ -45,7 +45,8 @@ impl Client {
             let (batch, after) = rest.split_at(batch_len(rest));
             match self.submit_batch(batch).await {
                 Ok(results) => replies.extend(results),
-                // Keep the earlier replies: a caller that repeated those tasks under new keys would create them twice.
+                // Return the replies to the earlier batches despite the error. Otherwise the caller might submit those tasks again with new
+                // request keys, and create them twice.
                 Err(error) if !replies.is_empty() => {
                     replies.extend(rest.iter().map(|_| Err(error.clone())));
                     break;
@@ -66,15 +67,15 @@ impl Client {
         batch: &[v1::SubmitRequest],
     ) -> Result<Vec<Result<v1::TaskReply, ClientError>>, ClientError> {
         let request = v1::SubmitManyRequest { items: batch.to_vec() };
-        // The last reply for each item: accepted items stay accepted when the others run out of time.
+        // Remember the latest reply, so that accepted items are still reported as accepted if the retries for other items time out.
         let last: Mutex<Option<v1::SubmitManyReply>> = Mutex::default();
         let send = |node: &Connection| {
             let (reply, last) = (node.stub().unary(tonic::Request::new(request.clone())), &last);
             async move {
                 let reply = reply.await?;
                 *last.lock() = Some(reply.get_ref().clone());
-                // An item that a node could not decide is not rejected: the batch goes to the next node, like a failed call. Under the same
-                // request keys, accepted items get the same reply as before.
+                // If any item has a retryable failure, treat the whole call as failed, so that the batch goes to the next node. This is
+                // safe, because the request keys stay the same, so accepted items just get their earlier reply again.
                 match reply.get_ref().results.iter().find_map(retryable_failure) {
                     Some(failure) => Err(convert::status_from_failure(failure)),
                     None => Ok(reply),
@@ -98,8 +99,8 @@ impl Client {
 
     /// Submits a stream of tasks in batches, several of them in flight at once, and returns the results in order.
     ///
-    /// Each result belongs to the task at the same position in the input. A batch that got no reply gives its error to each of its tasks,
-    /// and the stream continues: whether to stop is the caller's decision.
+    /// Each result belongs to the task at the same position in the input. If a batch gets no reply, each task in the batch gets that error
+    /// as its result. The stream continues, so the caller decides whether to stop.
     pub fn submit_all<S>(&self, submissions: S) -> impl Stream<Item = Result<v1::TaskReply, ClientError>>
     where
         S: Stream<Item = Submission>,
@@ -114,7 +115,7 @@ impl Client {
     }
 }
 
-/// Returns how many of the items make one batch: bounded in number and in bytes, at least one.
+/// Returns how many leading items fit into one batch, within the limits on count and bytes. The result is at least 1.
 fn batch_len(items: &[v1::SubmitRequest]) -> usize {
     let mut bytes = 0;
     let fits = items.iter().take(SUBMIT_MANY_ITEMS_MAX).take_while(|item| {
@@ -124,7 +125,7 @@ fn batch_len(items: &[v1::SubmitRequest]) -> usize {
     fits.count().max(1)
 }
 
-/// Returns why an item of a batch is neither accepted nor rejected for good.
+/// Returns a batch item's failure if it is temporary, so that a retry may succeed.
 fn retryable_failure(result: &v1::SubmitResult) -> Option<&v1::Failure> {
     match &result.result {
         Some(v1::submit_result::Result::Refused(failure)) if is_retryable(failure.kind()) => Some(failure),
@@ -132,7 +133,7 @@ fn retryable_failure(result: &v1::SubmitResult) -> Option<&v1::Failure> {
     }
 }
 
-/// Returns the result of each item. Items that were neither accepted nor rejected for good get the error `undecided`.
+/// Returns the result of each item. If an item was neither accepted nor permanently rejected, it gets the error that `undecided` returns.
 fn item_results(
     reply: v1::SubmitManyReply,
     undecided: impl Fn() -> ClientError,

@@ -1,18 +1,20 @@
-//! The retry budget that all calls of a client share, as a token bucket. The job libraries have the same.
+//! A token bucket that limits the retries of all calls that a client makes. The Python and TypeScript job libraries use the same scheme.
 //!
-//! Without it, the load on a failing cluster grows with the number of calls that wait for it. A token pays for one more round of all nodes.
+//! Without this budget, the load on a failing cluster would grow with the number of waiting calls. One token lets a call try every node
+//! once more.
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Size of the bucket.
+/// Maximum number of tokens in the retry budget's token bucket.
 const TOKENS_MAX: f64 = 32.0;
 /// Tokens added per second: enough for a single call that retries at the longest backoff.
 const TOKENS_PER_SECOND: f64 = 4.0;
-/// Tokens added for each reply. With two, the number of retries doubles in each wave once the cluster has recovered.
+/// Tokens added for each reply. Once the cluster has recovered, each reply lets two waiting calls retry, so the number of retries doubles
+/// with every round.
 const TOKENS_PER_REPLY: f64 = 2.0;
 
-/// Tokens, and the time of their last refill.
+/// The tokens left in the retry budget, and the time of the last refill.
 #[derive(Debug)]
 pub(crate) struct RetryBudget(Mutex<(f64, Instant)>);
 
@@ -25,7 +27,7 @@ impl RetryBudget {
         self.0.lock().0 += TOKENS_PER_REPLY;
     }
 
-    /// Takes a token, if there is one.
+    /// Takes a token from the retry budget. Returns false if no token is left.
     pub(crate) fn try_withdraw(&self) -> bool {
         let (tokens, refilled_at) = &mut *self.0.lock();
         let elapsed = std::mem::replace(refilled_at, Instant::now()).elapsed();

@@ -1,7 +1,7 @@
 //! Building a client.
 //!
-//! Addresses and credentials that the caller omits are found as `schedcli` finds them. Building opens no connection, so it works while the
-//! cluster is down.
+//! If the caller omits the addresses or the credentials, the builder looks them up in the same way as `schedcli`. Building opens no
+//! connection, so it works while the cluster is down.
 
 use crate::budget::RetryBudget;
 use crate::call::{Options, RetryingCaller};
@@ -21,17 +21,17 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Returns a builder for a client that finds nodes and credentials by itself, unless they are given.
+    /// Returns a builder for a client. If the caller sets no node addresses or credentials, the builder looks them up.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
 
-    /// Returns a client of the cluster to which these addresses belong, with default [`Options`] and the credentials that
-    /// [`Credentials::find`] finds. Nothing is sent yet: connections are made by the calls that need them.
+    /// Returns a client for the cluster at these addresses. It uses the default [`Options`] and the credentials that [`Credentials::find`]
+    /// finds. Nothing is sent yet: connections are made by the calls that need them.
     ///
     /// # Errors
     ///
-    /// When there are no credentials, no address, too many, or an invalid one.
+    /// Fails if no credentials are found, if the address list is empty or too long, or if an address is invalid.
     pub fn connect<I>(endpoints: I) -> Result<Self, ClientError>
     where
         I: IntoIterator,
@@ -42,8 +42,8 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// Sets the addresses of nodes, `host:port`, any of which will do. Without them, the variable `SCHED_ENDPOINT` names them, or the
-    /// context that the credentials come from, or it is `127.0.0.1:7400`.
+    /// Sets the node addresses, each as `host:port`. Any node of the cluster works. By default, the addresses come from the variable
+    /// `SCHED_ENDPOINT`, or else from the saved login that provides the credentials. The last fallback is `127.0.0.1:7400`.
     #[must_use]
     pub fn endpoints<I>(mut self, endpoints: I) -> Self
     where
@@ -62,7 +62,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how long and how often the client tries.
+    /// Sets the client's timeouts and retry delays.
     #[must_use]
     pub fn options(mut self, options: Options) -> Self {
         self.options = options;
@@ -73,7 +73,7 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// When there are no credentials, no address, too many, or an invalid one.
+    /// Fails if no credentials are found, if the address list is empty or too long, or if an address is invalid.
     pub fn build(self) -> Result<Client, ClientError> {
         let credentials = resolve_credentials(self.credentials)?;
         let addresses = endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?;
@@ -83,7 +83,7 @@ impl ClientBuilder {
     }
 }
 
-/// Returns the given credentials, or finds some.
+/// Returns the given credentials. If `given` is `None`, looks for credentials in the environment and in the default files.
 pub(crate) fn resolve_credentials(given: Option<Credentials>) -> Result<Credentials, ClientError> {
     match given {
         Some(credentials) => Ok(credentials),

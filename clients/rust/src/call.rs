@@ -1,7 +1,7 @@
-//! One call: sent to one node after the other until one replies or the deadline passes.
+//! Sends a call to one node after another, until a node replies or the deadline passes.
 //!
-//! Each round tries every known node once, and goes to the leader next if a node names it. Rounds are separated by a backoff. The module
-//! tracks whether any attempt may have been carried out, so that an error can tell "not done" from "outcome unknown".
+//! Each round tries every known node once. If a node names the leader, the leader is tried next. Rounds are separated by a backoff. The
+//! module tracks whether any attempt may have been carried out, so that an error can tell "not done" from "outcome unknown".
 
 use crate::budget::RetryBudget;
 use crate::endpoint::Connection;
@@ -20,14 +20,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-/// How long and how often a [`Client`](crate::Client) tries.
+/// Timeouts and retry delays of a [`Client`](crate::Client).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// How long a call may take, all its attempts together. Longer than an election by default. No attempt starts in its last tenth,
-    /// unless a whole [`attempt_timeout`](Self::attempt_timeout) is left.
+    /// Total time limit for a call, including all its attempts. The default is longer than a leader election takes. In the last tenth of
+    /// this time, a new attempt starts only if a whole [`attempt_timeout`](Self::attempt_timeout) is still left.
     pub deadline: Duration,
-    /// How long one node may take to reply before the next is asked. A node that is stopped, but whose kernel still takes connections,
-    /// costs this much.
+    /// How long to wait for one node's reply before trying the next node. A frozen node whose kernel still accepts connections delays a
+    /// call by this long.
     pub attempt_timeout: Duration,
     /// Pause after all nodes were asked without success; doubles up to [`backoff_max`](Self::backoff_max), and is jittered.
     pub backoff: Duration,
@@ -56,11 +56,11 @@ pub(crate) struct RetryingCaller {
 
 /// Outcome of one attempt.
 enum AttemptOutcome<T> {
-    /// A reply, or a rejection that every other node would repeat.
+    /// The node has replied, or has rejected the call for a reason that applies on every node.
     Replied(Result<T, Failure>),
-    /// Try again: at once at `hint`, else at the next node.
+    /// The call must be retried. If `hint` names the leader, that node is tried next. Otherwise the next node in the list is tried.
     Again { hint: Option<Arc<KnownNode>>, pause: Duration },
-    /// A server that is not a node replied.
+    /// The reply came from a server that is not a node.
     Foreign,
     /// The server does not belong to the cluster, so nothing was sent to it.
     Untrusted(UntrustedServerError),
@@ -70,9 +70,9 @@ enum AttemptOutcome<T> {
 struct AttemptHistory {
     started: Instant,
     said: Vec<NodeError>,
-    /// An attempt may have been carried out although its reply is missing.
+    /// Whether a node may have executed an attempt, although no reply confirmed that.
     maybe_done: bool,
-    /// The last rejection that was worth another try.
+    /// The most recent rejection that was retryable.
     last_rejection: Option<Failure>,
 }
 
@@ -86,7 +86,8 @@ impl RetryingCaller {
         let mut record =
             AttemptHistory { started: Instant::now(), said: Vec::new(), maybe_done: false, last_rejection: None };
         let mut deadline = record.started + call.deadline;
-        // An attempt that the deadline cuts short gets no reply, and would turn "not sent" into "outcome unknown".
+        // Minimum time that must be left to start an attempt. If the deadline cut an attempt short, the error would change from "not sent"
+        // to "outcome unknown".
         let attempt_min = call.attempt_timeout.min(call.deadline / 10);
         for round in 0_u32.. {
             let mut queue: VecDeque<Arc<KnownNode>> = self.targets.in_preferred_order().into();
@@ -105,7 +106,7 @@ impl RetryingCaller {
                 let began = Instant::now();
                 let limit = (deadline + call.poll).min(began + call.attempt_timeout + call.poll);
                 let attempt = self.attempt(&target, limit, &send, &mut record).await?;
-                // Time that a node spends in a requested wait does not count towards the deadline.
+                // Time spent waiting in a long poll does not count against the deadline, because the caller asked for that wait.
                 deadline += began.elapsed().min(call.poll);
                 match attempt {
                     AttemptOutcome::Replied(reply) => {
@@ -128,7 +129,7 @@ impl RetryingCaller {
             {
                 return Err(ClientError::Untrusted { endpoint, reason });
             }
-            // Retrying is useless for servers that are not nodes.
+            // Stop if none of the servers is a node of this cluster, or if no time is left for another round.
             if foreign + untrusted.len() == asked.len()
                 || !self.wait_for_retry(round, pause, deadline - attempt_min).await
             {
@@ -138,7 +139,8 @@ impl RetryingCaller {
         Err(record.into_error(call))
     }
 
-    /// Pauses after a round, and again until the budget allows the next one. Returns false if that would not begin before `until`.
+    /// Sleeps for the backoff after a round of attempts, and keeps sleeping until the retry budget allows another round. Returns false if
+    /// that round could not begin before `until`.
     async fn wait_for_retry(&self, round: u32, pause_min: Duration, until: Instant) -> bool {
         loop {
             let wake = Instant::now() + pause_min.max(self.backoff(round));
@@ -184,7 +186,7 @@ impl RetryingCaller {
         }
     }
 
-    /// Classifies an error: a reply, a reason to try again, or a server that is not a node.
+    /// Decides whether an error is a final rejection, is worth a retry, or comes from a server that is not a node.
     fn classify_error<T>(
         &self,
         target: &Arc<KnownNode>,
@@ -236,7 +238,7 @@ impl RetryingCaller {
         }
     }
 
-    /// Returns the error for an unusable reply of the preferred node.
+    /// Builds the error for a malformed reply. The error names the currently preferred node as the sender.
     pub(crate) fn protocol_error(&self, problem: String) -> ClientError {
         let targets = self.targets.in_preferred_order();
         let endpoint = targets.first().map(|target| target.address.to_string());
@@ -255,14 +257,15 @@ impl RetryingCaller {
 pub(crate) struct CallLimits {
     pub(crate) deadline: Duration,
     pub(crate) attempt_timeout: Duration,
-    /// How long a node is asked to wait before it replies; on top of the other limits.
+    /// How long a node may delay its reply in a long poll. This time is added to the deadline and to the attempt timeout.
     pub(crate) poll: Duration,
     /// Whether the call changes state. Only then does an unknown outcome matter.
     pub(crate) changes: bool,
 }
 
 impl CallLimits {
-    /// Returns the limits of a call that may work for long at one node: it is not cut short to ask the next.
+    /// Returns the limits for a call that can take long on one node. A single attempt may use the whole deadline, instead of timing out
+    /// early so that the next node can be tried.
     pub(crate) fn for_long_call(self) -> Self {
         Self { attempt_timeout: self.deadline, ..self }
     }
@@ -277,7 +280,9 @@ impl AttemptHistory {
         }
     }
 
-    /// Returns the error of a call whose deadline has passed. A rejection with a retry delay counts as a reply: the cluster is reachable.
+    /// Returns the error for a call whose deadline has passed. This is normally `Unreachable`. If the last rejection was `Overloaded` or
+    /// `WorkerUnreachable`, it is returned instead, because it shows that the cluster is reachable. A call that may have made a change
+    /// always gets `Unreachable`.
     fn into_error(self, call: CallLimits) -> ClientError {
         match self.last_rejection {
             Some(failure)
@@ -300,18 +305,20 @@ pub(crate) fn was_never_sent(status: &Status) -> bool {
     causes(status).any(|error| error.is::<tonic::ConnectError>())
 }
 
-/// Whether another token could change the reply.
+/// Whether the error may be caused by the client's access token, so that a different token could succeed.
 pub(crate) fn is_credentials_error(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || UntrustedServerError::find_in_error_chain(status).is_some()
 }
 
-/// Returns the root of a transport error ("connection refused"), which tonic wraps several times; otherwise the peer's message.
+/// Describes a failed call. For a transport error, returns the root cause, such as "connection refused", which tonic wraps several times.
+/// Otherwise returns the peer's message.
 pub(crate) fn describe_status(status: &Status) -> String {
     if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
         return reason.to_string();
     }
     match (causes(status).last().map(ToString::to_string), status.code()) {
-        // nginx without HTTP/2, and Caddy for an unknown name, end the handshake before they show a certificate.
+        // A TLS alert suggests a proxy in front of the node. nginx without HTTP/2 aborts the handshake before it sends a certificate, and
+        // so does Caddy for an unknown server name.
         (Some(root), _) if root.starts_with("received fatal alert") => {
             format!("{root}; check the address, or make the proxy pass TCP through instead of ending TLS")
         }
@@ -326,7 +333,7 @@ pub(crate) fn describe_status(status: &Status) -> String {
     }
 }
 
-/// Returns the chain of errors below a status, the deepest last.
+/// Returns the chain of errors that caused `status`, with the root cause last.
 fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(status.source(), |&error| error.source())
 }

@@ -1,7 +1,7 @@
-//! The typed calls.
+//! The typed calls of the client.
 //!
-//! One generic method sends any request, with the time limits from the table of calls. Named methods exist only for common calls, and for
-//! those that need checks or several messages. Retries are left to `call`.
+//! One generic method sends any request, with the time limits from the table of calls. A call has a named method only if it is common, or
+//! if it needs validation or several messages. The `call` module handles retries.
 
 use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
@@ -25,8 +25,8 @@ use tokio::time::Instant;
 
 /// Talks to a cluster. Cheap to clone; clones share connections and the leader's address.
 ///
-/// [`call`](Self::call) makes any call. The named methods are for common calls, and for those that need more than one message. They fail as
-/// it does.
+/// [`call`](Self::call) makes any call. The named methods are for common calls, and for calls that need more than one message. They return
+/// the same errors as `call`.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) caller: Arc<RetryingCaller>,
@@ -40,7 +40,7 @@ mod pages;
 mod workers;
 
 impl Client {
-    /// Returns the limits of a call, by its row in the table of calls.
+    /// Returns the time limits for a call. They depend on the client's options and on whether the call is expected to be slow.
     pub(crate) fn limits(&self, call: Call) -> CallLimits {
         let Options { deadline, attempt_timeout, .. } = self.caller.options;
         CallLimits {
@@ -51,7 +51,8 @@ impl Client {
         }
     }
 
-    /// Makes any call with one reply. A request without a key gets one, so that it is carried out at most once.
+    /// Makes any call that has a single reply. If the request has no request key, this generates a key, so that the cluster carries the
+    /// request out at most once.
     ///
     /// ```no_run
     /// # async fn example(client: sched_client::Client) -> Result<(), sched_client::ClientError> {
@@ -62,7 +63,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When the cluster rejects the call, or no node responds. The `.proto` files say what each call rejects.
+    /// Fails if the cluster rejects the call, or no node responds. The `.proto` files say what each call rejects.
     pub async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, ClientError> {
         self.call_within(self.limits(R::CALL), request).await
     }
@@ -83,17 +84,17 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`call`](Self::call).
+    /// Returns the same errors as [`call`](Self::call).
     pub async fn list_all<R: PagedRpc>(&self, request: R) -> Result<Vec<R::Item>, ClientError> {
         Ok(self.list(request, Page::default(), |_| true).await?.0)
     }
 
-    /// Reads a part of a list in as many pages as it takes, and keeps the entries that `keep` selects. Also returns the cursor of the rest,
-    /// which is empty at the end.
+    /// Reads a list page by page, up to the given limit, and keeps the entries that `keep` selects. Also returns the cursor from which to
+    /// continue. The cursor is empty if the list has no more entries.
     ///
     /// # Errors
     ///
-    /// As [`call`](Self::call).
+    /// Returns the same errors as [`call`](Self::call).
     pub async fn list<R: PagedRpc>(
         &self,
         mut request: R,
@@ -118,7 +119,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When it is not acceptable (found here or by the cluster), or no node responds.
+    /// Fails if the client or the cluster rejects the task as invalid, or if no node responds.
     pub async fn submit(&self, submission: Submission) -> Result<v1::TaskReply, ClientError> {
         self.call(submission.to_wire()?).await
     }
@@ -127,21 +128,21 @@ impl Client {
         self.caller.protocol_error(problem.to_owned())
     }
 
-    /// Removes a task from the queue; `kill` also cancels its live runs.
+    /// Removes a task from the queue. If `kill` is set, this also cancels the task's unfinished runs.
     ///
     /// # Errors
     ///
-    /// When there is no such task, it has ended, or no node responds.
+    /// Fails if the task does not exist or has ended, or if no node responds.
     pub async fn dequeue(&self, task: &TaskRef, kill: bool) -> Result<v1::TaskReply, ClientError> {
         let task = Some(to_wire::task_ref(task));
         self.call(v1::DequeueRequest { request: None, task, kill }).await
     }
 
-    /// Creates a run now. `key` is the caller's own request id, in the namespace `default`.
+    /// Creates a run of the task now. `key` is an optional request id that the caller chooses; it is scoped to the namespace `default`.
     ///
     /// # Errors
     ///
-    /// When there is no such task, it has ended, a parameter is not acceptable, or no node responds.
+    /// Fails if the task does not exist or has ended, if a parameter is invalid, or if no node responds.
     pub async fn trigger(
         &self,
         task: &TaskRef,
@@ -161,7 +162,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When there is no such run, it has not failed, or no node responds.
+    /// Fails if the run does not exist or has not failed, or if no node responds.
     pub async fn retry(&self, run: RunId) -> Result<v1::RunReply, ClientError> {
         let run = Some(to_wire::run_id(run));
         self.call(v1::RetryRequest { request: None, run }).await
@@ -171,7 +172,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When there is no such run, it has ended, or no node responds.
+    /// Fails if the run does not exist or has ended, or if no node responds.
     pub async fn cancel(&self, run: RunId) -> Result<v1::RunReply, ClientError> {
         let run = Some(to_wire::run_id(run));
         self.call(v1::CancelRequest { request: None, run }).await
@@ -181,7 +182,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When there is no such task, it has ended, or no node responds.
+    /// Fails if the task does not exist or has ended, or if no node responds.
     pub async fn pause(
         &self,
         task: &TaskRef,
@@ -198,11 +199,11 @@ impl Client {
         self.call(request).await
     }
 
-    /// Fires a paused task again.
+    /// Resumes a paused task, so that it fires on its schedule again.
     ///
     /// # Errors
     ///
-    /// When there is no such task, it is not paused, or no node responds.
+    /// Fails if the task does not exist or is not paused, or if no node responds.
     pub async fn resume(&self, task: &TaskRef) -> Result<v1::TaskReply, ClientError> {
         let task = Some(to_wire::task_ref(task));
         self.call(v1::ResumeRequest { request: None, task }).await
@@ -235,7 +236,8 @@ impl Client {
         self.wait(Subject::Run(to_wire::run_id(run)), timeout).await
     }
 
-    /// Polls repeatedly. The node limits each poll, and the call's deadline counts from the end of the poll.
+    /// Sends long polls until the task or run has ended, or `timeout` has passed. The node limits how long each poll lasts. The poll's
+    /// duration is added to the normal timeout for a reply.
     async fn wait(&self, subject: Subject, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
@@ -244,7 +246,8 @@ impl Client {
             let limits = CallLimits { poll, ..self.limits(Call::Wait) };
             let request = v1::WaitRequest {
                 subject: Some(subject.clone()),
-                // Bounded by `WAIT_MS_MAX`; rounded up, so that the last poll does not end early and spin.
+                // Round up to whole milliseconds, so that the last poll does not end early and cause a busy loop. The value is at most
+                // `WAIT_MS_MAX`.
                 timeout_ms: poll.as_micros().div_ceil(1000) as u64,
             };
             let began = Instant::now();
@@ -252,18 +255,19 @@ impl Client {
             if reply.ended || until.is_some_and(|until| Instant::now() >= until) {
                 return Ok(WaitOutcome { ended: reply.ended, task: reply.task, run: reply.run });
             }
-            // A node that replies early (it is stopping, or lost leadership) must not be asked in a tight loop.
+            // Sleep after an early reply, to avoid a busy loop. A node replies early if it is stopping or has lost leadership.
             if began.elapsed() < poll / 2 {
                 tokio::time::sleep(self.caller.backoff(0).min(left)).await;
             }
         }
     }
 
-    /// Describes the cluster as a quorum confirms it. Use this, not [`status`](Self::status), to decide on a change.
+    /// Returns the status of the cluster, from a node that a quorum has confirmed to be up to date. Use this instead of
+    /// [`status`](Self::status) if you base a change on the result.
     ///
     /// # Errors
     ///
-    /// When no node with a quorum responds.
+    /// Fails if no node with a quorum responds.
     pub async fn confirmed_status(&self) -> Result<v1::StatusReply, ClientError> {
         let send = |node: &Connection| {
             let reply = node.stub().unary(tonic::Request::new(v1::StatusRequest {}));
@@ -279,7 +283,7 @@ impl Client {
         self.caller.call(self.limits(Call::Status), send).await
     }
 
-    /// Describes the cluster. A node without a quorum replies too, with what it knows.
+    /// Returns the status of the cluster. A node replies even if it has no quorum, so the status may be out of date.
     pub async fn status(&self) -> Result<v1::StatusReply, ClientError> {
         self.call(v1::StatusRequest {}).await
     }
@@ -288,7 +292,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When it is shut down already, or no node responds.
+    /// Fails if the scheduler is already shut down, or if no node responds.
     pub async fn shutdown(&self, message: &str) -> Result<(), ClientError> {
         validate::validate_text("message", message)?;
         let message = message.to_owned();

@@ -1,4 +1,4 @@
-//! The clocks that this crate reads, all of them here.
+//! All clocks that this crate reads.
 //!
 //! Leases are measured in time since boot, which cannot be set and on Linux includes suspension. The wall clock is used only for
 //! timestamps.
@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// The clocks of a worker. Tests and the simulation have their own.
+/// The clocks that a worker reads. Tests and the simulation substitute fake clocks.
 #[derive(Clone)]
 pub struct WorkerClock {
     boot: Arc<dyn Fn() -> Duration + Send + Sync>,
@@ -21,7 +21,8 @@ impl WorkerClock {
         Self::new(time_since_boot, wall_time)
     }
 
-    /// Returns clocks that read the time since boot, suspension included, and the wall clock from these functions.
+    /// Creates clocks from two functions. `boot` returns the time since boot, including time spent suspended. `wall` returns the wall clock
+    /// time.
     pub fn new(
         boot: impl Fn() -> Duration + Send + Sync + 'static,
         wall: impl Fn() -> Timestamp + Send + Sync + 'static,
@@ -29,12 +30,12 @@ impl WorkerClock {
         Self { boot: Arc::new(boot), wall: Arc::new(wall) }
     }
 
-    /// Returns the time since boot, which measures contact and deadlines.
+    /// Returns the time since boot. The worker uses it for deadlines, and to measure how long it has had no contact with the leader.
     pub fn time_since_boot(&self) -> Duration {
         (self.boot)()
     }
 
-    /// Returns the wall clock time, for people and files.
+    /// Returns the wall clock time, for timestamps that are shown to people or written to files.
     pub fn wall_clock_time(&self) -> Timestamp {
         (self.wall)()
     }
@@ -52,7 +53,7 @@ pub(crate) fn wall_time() -> Timestamp {
     Timestamp::from_millis(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Returns the time since boot, suspension included: a lease runs out while a machine sleeps, too.
+/// Returns the time since boot. It includes time spent suspended, because a lease also expires while the machine sleeps.
 #[cfg(target_os = "linux")]
 fn time_since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
@@ -60,8 +61,8 @@ fn time_since_boot() -> Duration {
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-/// Returns the time since the first call. Some systems do not count suspension. After sleeping, such a machine may continue for up to one
-/// lease with runs that another worker has taken over.
+/// Returns the time since this function was first called. Some systems do not count time spent suspended. After such a machine wakes up, it
+/// may keep executing runs that another worker has taken over, for up to one lease period.
 #[cfg(not(target_os = "linux"))]
 fn time_since_boot() -> Duration {
     static FIRST_CALL_INSTANT: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();

@@ -14,25 +14,25 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// The port of a node when an address names none.
+/// Default port, used if a node's address has no port.
 const PORT_DEFAULT: u16 = 7400;
-/// The variable with the addresses of nodes, separated by commas.
+/// Environment variable that lists node addresses, separated by commas.
 const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
-/// The node on this machine.
+/// Default address, which points to a node on this machine.
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7400";
-/// Maximum number of addresses: a cluster has three to seven nodes.
+/// Maximum number of node addresses. The limit is generous, since a cluster has only three to seven nodes.
 const ADDRESSES_MAX: usize = 64;
-/// A node that does not accept a connection within this time is passed over.
+/// Timeout for connecting to a node. After it, the client tries the next node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection with calls in flight whose peer responds to no ping within this time is given up.
+/// Interval and timeout of keep-alive pings, which are sent while calls are in flight. If a ping times out, the connection is closed.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// Receive window: a page of tasks and a log chunk never wait for a window update.
+/// Size of the HTTP/2 receive window. It is large enough to receive a page of tasks or a log chunk without a window update.
 const RECEIVE_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// The address of a node, `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Address {
-    /// Two addresses with the same authority are the same node.
+    /// The `host:port` string. Two addresses refer to the same node if this string is equal.
     pub(crate) authority: String,
 }
 
@@ -48,7 +48,7 @@ impl Address {
             return Err(bad("leave out http://, because nodes always use TLS"));
         }
         let authority = trimmed.strip_prefix("https://").unwrap_or(trimmed).trim_end_matches('/');
-        // An IPv6 address keeps its colons inside brackets.
+        // The last colon starts a port only if no `]` follows it, because an IPv6 address has colons inside its brackets.
         let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
         let authority = if has_port { authority.to_owned() } else { format!("{authority}:{PORT_DEFAULT}") };
         if sched_proto::metadata::is_address(&authority) {
@@ -65,8 +65,8 @@ impl fmt::Display for Address {
     }
 }
 
-/// Returns the addresses of the nodes. Unless the caller gives them, they come from the variable, or from the user's context, or it is the
-/// node on this machine.
+/// Returns the node addresses from the first source that is set: `given`, the variable `SCHED_ENDPOINT`, or the user's saved context. The
+/// fallback is the node on this machine.
 pub(crate) fn resolve_addresses(
     given: Option<&[String]>,
     credentials: &Credentials,
@@ -87,7 +87,8 @@ pub(crate) fn resolve_addresses(
     texts.into_iter().map(Address::parse).collect()
 }
 
-/// A connection to a node with the caller's token. It is dialled at the first call and again after each loss, and resolves the name again.
+/// A connection to a node, authenticated with the caller's token. It connects at the first call and reconnects after each disconnect,
+/// resolving the host name every time.
 #[derive(Debug)]
 pub(crate) struct Connection {
     service: Service,
@@ -114,23 +115,23 @@ impl Connection {
         Ok(Self { service: InterceptedService::new(channel, bearer.clone()), bearer })
     }
 
-    /// Returns the connection itself, for requests to the dashboard.
+    /// Returns the underlying channel, for sending HTTP requests to the dashboard.
     pub(crate) fn service(&self) -> Service {
         self.service.clone()
     }
 
-    /// Returns a stub for any call with one request.
+    /// Returns a gRPC stub that can make any call that sends a single request message.
     pub(crate) fn stub(&self) -> Stub<Service> {
         Stub::new(self.service.clone())
     }
 
-    /// Whether both send the same token.
+    /// Whether both connections send the same token.
     pub(crate) fn has_same_token(&self, other: &Self) -> bool {
         self.bearer.0 == other.bearer.0
     }
 }
 
-/// Adds a token to each call, and the trace that it belongs to. The connection has verified the server before anything is sent.
+/// Adds the token and the current trace context to each call. The connection verifies the server before it sends anything.
 #[derive(Clone, Debug)]
 pub(crate) struct BearerInterceptor(MetadataValue<Ascii>);
 

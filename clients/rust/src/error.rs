@@ -16,7 +16,7 @@ pub enum ClientError {
     Endpoint {
         /// The address as the caller gave it.
         endpoint: String,
-        /// What is wrong with it, and what would be accepted.
+        /// What is wrong with the address, and what would be accepted.
         problem: String,
     },
     /// There are no credentials, or they cannot be used.
@@ -25,12 +25,12 @@ pub enum ClientError {
     /// The request is invalid, and was not sent.
     #[error(transparent)]
     Invalid(#[from] Rejection),
-    /// A server does not belong to the cluster. It got no token and no call.
+    /// The server does not belong to the cluster, so the client sent it neither the token nor the request.
     #[error("{endpoint}: {reason}")]
     Untrusted {
-        /// Its address.
+        /// Address of the server.
         endpoint: String,
-        /// The problem with its certificate, and advice.
+        /// The problem with the server's certificate, and advice on how to fix it.
         reason: UntrustedServerError,
     },
     /// The cluster rejected the call.
@@ -43,15 +43,15 @@ pub enum ClientError {
         waited: Duration,
         /// The last reply of each node.
         said: Vec<NodeError>,
-        /// The call changes something and may have been carried out.
+        /// True if the call changes state and the cluster may have carried it out.
         outcome_unknown: bool,
     },
-    /// A node sent something that makes no sense.
+    /// A node sent a reply that violates the protocol.
     #[error("{endpoint}: {problem}; is it a node of this release?")]
     Protocol {
-        /// Its address.
+        /// Address of the node.
         endpoint: String,
-        /// The problem.
+        /// Description of what is wrong with the reply.
         problem: String,
     },
 }
@@ -70,7 +70,7 @@ impl ClientError {
         self.refusal() == Some(FailureKind::NotFound)
     }
 
-    /// Whether no node gave a reply.
+    /// Whether the call failed because no node replied.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, ClientError::Unreachable { .. } | ClientError::Protocol { .. } | ClientError::Untrusted { .. })
     }
@@ -88,7 +88,8 @@ impl From<TrustError> for ClientError {
     }
 }
 
-/// Returns the message of a rejection. If rights are missing and the message has no advice, it adds who can grant them.
+/// Returns the message of a rejection. If permission was denied and the message contains no advice yet, this appends a hint that an admin
+/// can grant the permission.
 fn rejection_message(failure: &Failure) -> String {
     let mut message = failure.message.clone();
     if failure.kind() == FailureKind::Denied && !message.contains([';', '`']) {
@@ -100,16 +101,16 @@ fn rejection_message(failure: &Failure) -> String {
     message
 }
 
-/// The last reply of one node.
+/// The last error that the client got when it called a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeError {
-    /// Its address.
+    /// Address of the node.
     pub endpoint: String,
-    /// Its reply, or the error of the attempt.
+    /// The node's error reply, or the reason why no reply arrived.
     pub what: String,
 }
 
-/// Writes an [`ClientError::Unreachable`]: one line per node.
+/// Formats the message of a [`ClientError::Unreachable`], with one line per node.
 fn unreachable_message(waited: &Duration, said: &[NodeError], outcome_unknown: &bool) -> String {
     let mut message = format!("no answer from the cluster within {:.1} s", waited.as_secs_f64());
     for NodeError { endpoint, what } in said {

@@ -1,4 +1,4 @@
-//! The client: finds the leader, retries safely, typed calls.
+//! The Rust client. It offers typed calls, finds the leader, and retries safely.
 //!
 //! A [`Client`] is given the addresses of some nodes. It sends each call to the leader, which it learns from the replies, and tries the
 //! other nodes in turn while the leader does not reply. A call that changes something carries a request key that stays the same over all
@@ -21,11 +21,12 @@
 //!
 //! A [`Worker`] takes the runs of a queue and executes them in this process: see [`worker`].
 //!
-//! Every connection uses TLS. The client's token contains the fingerprint of its cluster, and is sent only to a server that has proved to
-//! belong to it. [`Credentials`] finds the token as `schedcli` does; [`Client::builder`] and [`Worker::credentials`] take one.
+//! Every connection uses TLS. The client's token contains the fingerprint of its cluster, and is sent only to a server that has proved that
+//! it belongs to that cluster. [`Credentials`] finds the token as `schedcli` does; [`Client::builder`] and [`Worker::credentials`] let you
+//! pass a token explicitly.
 //!
-//! A call whose outcome stays unknown is reported as such ([`ClientError::Unreachable`]), never guessed. The key of such a call is lost
-//! with the client; a caller that must repeat it after a restart gives a key of its own ([`Submission::key`]).
+//! If the client cannot tell whether a call was carried out, it says so ([`ClientError::Unreachable`]). A generated request key is lost
+//! when the client exits. To repeat a call safely after a restart, supply your own key ([`Submission::key`]).
 #![forbid(unsafe_code)]
 
 mod batch;

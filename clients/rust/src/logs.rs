@@ -1,4 +1,4 @@
-//! The output of a run as a stream that continues where it was when a connection breaks.
+//! Streams the output of a run. If the connection breaks, the stream resumes where it left off.
 //!
 //! The reader remembers the attempt and the offset of the next byte, and asks for them after reconnecting. So a change of leader repeats no
 //! output.
@@ -28,7 +28,7 @@ pub struct LogsQuery {
     pub attempt: Option<u32>,
     /// First byte to read.
     pub offset: u64,
-    /// Only this many bytes from the end.
+    /// If set, read only this many bytes from the end of the output.
     pub tail: Option<u64>,
     /// Keep reading until the attempt has ended.
     pub follow: bool,
@@ -119,20 +119,21 @@ impl Reader {
         self.caller.call(limits, send).await
     }
 
-    /// Reads one chunk. Returns `None` when the stream has ended or broken; it must then be opened again unless `done`.
+    /// Reads one chunk. Returns `None` if the stream has ended or broken. The caller must then reopen the stream, unless `self.done` is
+    /// set.
     async fn read(&mut self, mut stream: Streaming<v1::LogsChunk>) -> Result<Option<v1::LogsChunk>, ClientError> {
         match stream.message().await {
             Ok(Some(chunk)) => {
                 self.breaks = 0;
                 self.done = chunk.end;
-                // From here on the position is known exactly: next comes the byte after this chunk, of the same attempt.
+                // Update the request, so that a reconnect continues in the same attempt, at the byte after this chunk.
                 self.request.attempt = chunk.attempt;
                 self.request.offset = chunk.offset + chunk.data.len() as u64;
                 self.request.tail = None;
                 self.open = Some(stream);
                 Ok(Some(chunk))
             }
-            // `end` marks the end of the output; without it, the node has gone away.
+            // Treat this as a disconnect, because followed output is complete only after a chunk that has `end` set.
             Ok(None) if self.request.follow => {
                 self.handle_disconnect("the stream ended before the output did".to_owned())
             }

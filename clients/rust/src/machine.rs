@@ -1,13 +1,14 @@
-//! Questions to the local machine that the command line and the daemons both ask.
+//! Queries about the local machine, shared by the command line and the daemons.
 //!
-//! They are here because this is the lowest crate with I/O that all of these programs use. A client of the cluster does not need them.
+//! A client of the cluster does not need these functions. They are here because all of these programs depend on this crate, and it is their
+//! lowest shared crate that does I/O.
 
 use std::process::Command;
 
-/// Returns the name of this host, as the kernel has it.
+/// Returns the host name that the kernel reports.
 ///
 /// # Errors
-/// `/proc` cannot be read.
+/// Fails if `/proc` cannot be read.
 pub fn host_name() -> Result<String, String> {
     let path = "/proc/sys/kernel/hostname";
     Ok(std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?.trim().to_owned())
@@ -16,7 +17,7 @@ pub fn host_name() -> Result<String, String> {
 /// Runs `systemctl`, and returns its output, with times in UTC.
 ///
 /// # Errors
-/// It fails. The message has the command and the first line of its complaint.
+/// Fails if `systemctl` fails. The message contains the command and the first line of its stderr.
 pub fn systemctl(arguments: &[&str]) -> Result<String, String> {
     let problem = match Command::new("systemctl").args(arguments).env("TZ", "UTC").output() {
         Ok(output) if output.status.success() => return Ok(String::from_utf8_lossy(&output.stdout).into_owned()),

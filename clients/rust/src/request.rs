@@ -15,37 +15,40 @@ use sched_proto::v1;
 use crate::clock;
 use crate::error::ClientError;
 
-/// Returns a task in the namespace `default` that leaves every policy to the cluster's defaults; the rest is set on the value.
+/// Returns a task definition in the namespace `default`, which uses the cluster's default policies. To change anything else, set the fields
+/// of the returned value.
 ///
 /// # Errors
-/// When the action is not valid.
+/// Fails if the action is invalid.
 pub fn task(schedule: Schedule, action: Action) -> Result<TaskSpec, ClientError> {
     Ok(TaskSpec::new(schedule, action.check_and_encode()?))
 }
 
-/// A task to be accepted.
+/// A task to submit, with the options for submitting it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Submission {
     /// The task.
     pub spec: TaskSpec,
-    /// Accept an instant that is further in the past than the grace, and run at once.
+    /// Accept the task even if its run time is further in the past than the grace period allows, and run it at once.
     pub late_ok: bool,
-    /// The caller's own request id, remembered by the cluster for 24 h; without one the client makes a key that lives as long as
-    /// the call.
+    /// A request id that the caller chooses. The cluster remembers it for 24 h to detect duplicates. If this is `None`, the client
+    /// generates a key that covers only this call and its retries.
     pub key: Option<String>,
-    /// Start the rules at the second of acceptance, by the leader's clock, instead of at the task's dtstart.
+    /// Ignore the task's `dtstart`, and start its recurrence rules when the leader accepts the task. That time comes from the leader's
+    /// clock, in whole seconds.
     pub starts_when_accepted: bool,
-    /// Also warn of a missing worker, of skipped months and of a closed next run. These checks slow the call down.
+    /// Also warn if no worker can run the task, if its schedule skips months, or if a calendar is closed at the time of its next run. These
+    /// checks slow the call down.
     pub advise: bool,
 }
 
 impl Submission {
-    /// Returns a submission of this task, without extras.
+    /// Returns a submission of this task with all options turned off.
     pub fn new(spec: TaskSpec) -> Self {
         Self { spec, late_ok: false, key: None, starts_when_accepted: false, advise: false }
     }
 
-    /// Validates the submission, and returns its message with a request key.
+    /// Validates the submission, and converts it to a gRPC request that has a request key.
     pub(crate) fn to_wire(&self) -> Result<v1::SubmitRequest, ClientError> {
         validate::validate_task_spec(&self.spec, &Policy::default())?;
         Ok(v1::SubmitRequest {
@@ -57,7 +60,7 @@ impl Submission {
         })
     }
 
-    /// Returns the request that creates the task, or gives this definition to the task with its name. It does not use [`key`](Self::key).
+    /// Returns a request that creates the task, or updates it if a task with this name exists. The request does not use [`key`](Self::key).
     pub fn to_apply_request(&self) -> v1::ApplyRequest {
         let spec = to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted);
         v1::ApplyRequest {
@@ -73,22 +76,23 @@ impl Submission {
 pub struct Update {
     /// Task to update.
     pub task: TaskRef,
-    /// Rejected unless the task is at this generation: the one that its definition was read at.
+    /// The generation (version number) that the task had when the caller read it. The update is rejected if the generation has changed
+    /// since.
     pub generation: u64,
-    /// The whole definition. The policies that it does not state stay as they are.
+    /// The complete new definition. If it omits a policy, the task keeps its current value for that policy.
     pub spec: TaskSpec,
-    /// As in [`Submission::late_ok`], when the schedule changes.
+    /// Has the same meaning as [`Submission::late_ok`]. It applies only if the update changes the schedule.
     pub late_ok: bool,
-    /// Ignore the task's dtstart: existing rules keep their start, and new ones start when the change is accepted.
+    /// Ignore the task's `dtstart`. Existing recurrence rules keep their start time, and new rules start when the update is accepted.
     pub starts_when_accepted: bool,
 }
 
-/// A part of a list.
+/// Selects which page of a list to read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
     /// Maximum number of entries; 0 means no limit.
     pub limit: u32,
-    /// From the previous page; empty for the first page.
+    /// The cursor that was returned with the previous page. It is empty for the first page.
     pub cursor: String,
 }
 
@@ -103,7 +107,8 @@ pub struct WaitOutcome {
     pub run: Option<v1::Run>,
 }
 
-/// Returns a key for one call and its retries. The lifetime also covers a client's clock that is minutes off.
+/// Generates a request key for one call and its retries. The key stays valid long enough even if the client's clock is wrong by some
+/// minutes.
 pub(crate) fn generate_request_key() -> v1::RequestKey {
     to_wire::request_key(&RequestKey::Client {
         expires_at: clock::wall_time().plus_millis(REQUEST_TTL_MS),
@@ -111,7 +116,7 @@ pub(crate) fn generate_request_key() -> v1::RequestKey {
     })
 }
 
-/// Checks and returns the key that a caller gave. Without one, it generates a key.
+/// Validates the caller's `key`, and converts it to a request key. If `key` is `None`, this generates a request key.
 pub(crate) fn caller_request_key(namespace: &str, key: Option<&str>) -> Result<v1::RequestKey, ClientError> {
     let Some(key) = key else { return Ok(generate_request_key()) };
     validate::validate_name("request id", key)?;

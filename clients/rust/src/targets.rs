@@ -1,7 +1,7 @@
 //! Order in which to ask nodes: the leader as far as it is known, then nodes that replied recently, then the rest.
 //!
-//! All calls of a client share this knowledge, so that not every call waits for a dead node. It comes only from the results of calls;
-//! nothing probes nodes in the background.
+//! All calls of a client share this knowledge, so that once one call finds a node dead, the other calls need not wait for that node. The
+//! client learns only from the results of calls, and does not probe nodes in the background.
 
 use crate::endpoint::{Address, Connection};
 use crate::error::ClientError;
@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long an unreachable node is tried last. For that time, hints that name it as leader are ignored too: its address may work only
-/// inside the cluster, as a container's name does.
+/// How long the client prefers other nodes after it has failed to reach a node. During that time, the client also ignores hints that this
+/// node is the leader, because the address in the hint may work only inside the cluster (a container name, for example).
 const UNREACHABLE_NODE_PENALTY_DURATION: Duration = Duration::from_secs(10);
 /// Maximum number of leader addresses to remember, in addition to the configured addresses.
 const LEARNED_LEADERS_MAX: usize = 16;
 
-/// One node.
+/// A node that the client knows, with its connection and its recent reachability.
 #[derive(Debug)]
 pub(crate) struct KnownNode {
     pub(crate) address: Address,
@@ -31,7 +31,7 @@ impl KnownNode {
         Self { address, credentials, connection: Mutex::new(None), suspect_until: Mutex::new(None) }
     }
 
-    /// Returns the one connection to this node.
+    /// Returns the shared connection to this node, and creates it on first use.
     pub(crate) fn connection(&self) -> Result<Arc<Connection>, ClientError> {
         let mut current = self.connection.lock();
         if let Some(connection) = &*current {
@@ -42,8 +42,8 @@ impl KnownNode {
         Ok(connection)
     }
 
-    /// Reads the token again after a connection was rejected for it: its file may have changed. Returns whether there is another one to
-    /// try.
+    /// Reads the token again after the node has rejected it, because the token file may have changed. Returns whether there is a new token
+    /// to try.
     pub(crate) fn reload_token(&self, refused: &Arc<Connection>) -> bool {
         let mut current = self.connection.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, refused)) {
@@ -69,7 +69,7 @@ impl KnownNode {
     }
 }
 
-/// Every node that is known.
+/// All nodes that the client knows.
 #[derive(Debug)]
 pub(crate) struct KnownNodes {
     credentials: Arc<Credentials>,
@@ -79,7 +79,7 @@ pub(crate) struct KnownNodes {
 
 #[derive(Debug, Default)]
 struct RoutingState {
-    /// Leaders that replies have named, and that are not among the configured addresses.
+    /// Leaders that the client has learned about from replies, and that are not among the configured addresses.
     learned: Vec<Arc<KnownNode>>,
     leader: Option<Arc<KnownNode>>,
     /// Index of the configured node to try first: the last one that replied.
@@ -119,7 +119,7 @@ impl KnownNodes {
         order
     }
 
-    /// Notes the leader, and returns that node unless it could not be reached lately.
+    /// Records which node is the leader. Returns that node, or `None` if it was recently unreachable.
     pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<KnownNode>> {
         let mut known = self.known.lock();
         let same = |target: &&Arc<KnownNode>| target.address.authority == authority;
@@ -152,7 +152,8 @@ impl KnownNodes {
         self.record_disconnect(target, true);
     }
 
-    /// Records a broken connection. The node is tried last only if it is `unreachable`, because a restarted node is back at once.
+    /// Records a broken connection. The node moves to the end of the list of nodes to try only if `unreachable` is set. Otherwise it keeps
+    /// its place, because it may only have restarted and be available again at once.
     pub(crate) fn record_disconnect(&self, target: &KnownNode, unreachable: bool) {
         if unreachable {
             target.mark_unreachable();

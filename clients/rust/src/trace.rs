@@ -1,4 +1,4 @@
-//! The trace to which calls belong.
+//! Passes the context of a distributed trace along with each call.
 //!
 //! The trace is a task-local value, so that no method needs a parameter for it. The client only passes it on, and records no spans.
 
@@ -11,14 +11,15 @@ tokio::task_local! {
     static CURRENT_TRACE: TraceContext;
 }
 
-/// Makes the calls of a future within a trace. The tasks and runs that they create belong to it, and so do the calls of those runs.
+/// Runs the future `calls`, and attaches `trace` to every client call that it makes. The tasks and runs that these calls create join the
+/// trace, and so do the calls that these runs make.
 ///
-/// Calls of tasks that the future spawns are not included.
+/// Tokio tasks that the future spawns do not inherit the trace.
 pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {
     CURRENT_TRACE.scope(trace, calls)
 }
 
-/// Adds the current trace to a call, if there is one.
+/// If a trace is active, adds it to the metadata of a call.
 pub(crate) fn inject_traceparent(metadata: &mut MetadataMap) {
     let current = CURRENT_TRACE.try_with(ToString::to_string);
     if let Some(value) = current.ok().and_then(|text| MetadataValue::<Ascii>::try_from(text).ok()) {

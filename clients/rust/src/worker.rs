@@ -35,19 +35,19 @@
 //! # }
 //! ```
 //!
-//! Tasks for it are submitted with [`Action::Worker`](sched_proto::action::Action::Worker), or `schedcli enqueue --queue images --payload
-//! '{"width": 640}'`.
+//! Tasks for this worker are submitted with [`Action::Worker`](sched_proto::action::Action::Worker), or
+//! `schedcli enqueue --queue images --payload '{"width": 640}'`.
 //!
 //! **Guarantees.** A run is executed at least once: an attempt whose worker died or was cut off is given to another worker, by default
 //! within 12 s. A worker starts an attempt at most once, and repeats its report until the cluster has recorded it. A worker that has lost
 //! contact starts nothing after 4 s, asks its handlers to stop after 6 s, drops them after 8 s and has given everything up after 10 s, so
-//! that an attempt elsewhere does not overlap. For actions that cannot be undone, use the run or the token as a key ([`Job::run_id`],
-//! [`Job::token`]).
+//! that an attempt elsewhere does not overlap. For actions that cannot be undone, use the run id or the attempt token as an idempotency key
+//! ([`Job::run_id`], [`Job::token`]).
 //!
-//! At-most-once runs start only after the cluster's grant, continue without contact, and are not given to another worker.
+//! At-most-once runs start only after the cluster grants permission. They continue if contact is lost, and are not given to another worker.
 //!
-//! **No persistent state.** The worker has no files. A restarted process is a new worker; the runs of the old one go to others when its
-//! lease of 10 s expires.
+//! **No persistent state.** The worker has no files. A restarted process is a new worker; the old worker's runs go to other workers when
+//! its lease of 10 s expires.
 //!
 //! The protocol is in `sched-engine`. Other workers use `driver`, `link` and `stop` of this module too.
 
@@ -89,7 +89,7 @@ use std::time::Duration;
 
 /// Default time between asking a handler to stop and dropping it.
 const STOP_GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(5);
-/// Default time for handlers to finish when the worker leaves.
+/// Default time for handlers to finish when the worker shuts down.
 const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 
 /// Configures and runs a remote worker. See the [module](self).
@@ -107,7 +107,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Returns a worker that serves a queue, one run at a time.
+    /// Creates a worker that executes the runs of `queue`, one at a time.
     pub fn new(queue: impl Into<String>) -> Self {
         Self {
             queues: BTreeSet::from([queue.into()]),
@@ -122,15 +122,15 @@ impl Worker {
         }
     }
 
-    /// Serves another queue too; at most 32 in total. [`Job::queue`] tells them apart.
+    /// Adds another queue to serve, up to 32 in total. [`Job::queue`] returns the queue that a job came from.
     #[must_use]
     pub fn queue(mut self, queue: impl Into<String>) -> Self {
         self.queues.insert(queue.into());
         self
     }
 
-    /// Sets the addresses of nodes, `host:port`, any of which will do. Without it, the variable `SCHED_ENDPOINT` names them, separated by
-    /// commas, or the context that the credentials come from, or it is `127.0.0.1:7400`.
+    /// Sets the node addresses, as `host:port`. Any node of the cluster will do. By default, the addresses come from the comma-separated
+    /// variable `SCHED_ENDPOINT`, or else from the saved context that supplied the credentials. The last fallback is `127.0.0.1:7400`.
     #[must_use]
     pub fn endpoints<I>(mut self, endpoints: I) -> Self
     where
@@ -163,29 +163,31 @@ impl Worker {
         self
     }
 
-    /// Takes up to this many runs beyond its slots, at most 1,000. They wait in the worker, so that a slot does not wait for the cluster
-    /// between two runs. Use it for short runs only: neither an idle worker nor a higher priority takes a waiting run's place.
+    /// Sets how many extra runs the worker accepts while its slots are full, at most 1,000. These runs wait in the worker, so that a free
+    /// slot can start the next run without waiting for the cluster. Use this only for short runs, because a waiting run does not move to an
+    /// idle worker, and a run with a higher priority does not overtake it.
     #[must_use]
     pub fn prefetch(mut self, runs: u32) -> Self {
         self.prefetch = runs;
         self
     }
 
-    /// Adds a label for tasks to select by (`--require`, `--prefer`).
+    /// Adds a label to the worker. Tasks select workers by their labels (`--require`, `--prefer`).
     #[must_use]
     pub fn label(mut self, label: impl Into<String>, value: impl Into<String>) -> Self {
         self.labels.insert(label.into(), value.into());
         self
     }
 
-    /// Sets the time between asking a handler to stop and dropping it. The default is 5 s. Without contact it is at most 2 s.
+    /// Sets how long the worker waits before it drops a handler that it has asked to stop. The default is 5 s. If the worker has lost
+    /// contact with the cluster, it waits at most 2 s.
     #[must_use]
     pub fn stop_grace_period(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
     }
 
-    /// Sets the time for handlers to finish by themselves when the worker leaves ([`run_until`](Self::run_until)). The default is 20 s.
+    /// Sets the time for handlers to finish by themselves when the worker shuts down ([`run_until`](Self::run_until)). The default is 20 s.
     #[must_use]
     pub fn shutdown_timeout(mut self, shutdown_timeout: Duration) -> Self {
         self.shutdown_timeout = shutdown_timeout;
@@ -198,11 +200,11 @@ impl Worker {
     /// Unreachable nodes are not an error: the worker keeps looking for the leader.
     ///
     /// Handlers must not block their thread: use `spawn_blocking`. In tokio, a blocked thread can hold up everything else in the runtime,
-    /// also the connection to the leader, unless the runtime was built with `enable_eager_driver_handoff`.
+    /// including the connection to the leader, unless the runtime was built with `enable_eager_driver_handoff`.
     ///
     /// # Errors
     ///
-    /// An address, a name, a label, a queue or the number of slots is not acceptable, or there are no credentials.
+    /// Fails if an address, a name, a label, a queue or the number of slots is invalid, or if there are no credentials.
     pub async fn run<H, F>(self, handler: H) -> Result<(), ClientError>
     where
         H: Fn(Job) -> F + Send + Sync + 'static,
@@ -212,13 +214,13 @@ impl Worker {
         self.run_until(pending(), handler).await
     }
 
-    /// Runs the worker until `leave` is ready. Then it accepts no new runs, gives its handlers the shutdown timeout to finish, and asks the
-    /// remaining ones to stop. Returns when the cluster has recorded their results, at most some seconds after that timeout and the grace
-    /// period.
+    /// Runs the worker until the future `leave` completes. The worker then accepts no new runs, and waits up to the shutdown timeout for
+    /// its handlers to finish. After that, it asks the remaining handlers to stop. This returns when the cluster has recorded their
+    /// results, but at the latest a few seconds after the shutdown timeout and the grace period have passed.
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run).
+    /// Returns the same errors as [`run`](Self::run).
     pub async fn run_until<H, F>(
         self,
         leave: impl Future<Output = ()> + Send + 'static,

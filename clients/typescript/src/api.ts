@@ -1,4 +1,4 @@
-// Documents of the HTTP API. The build generates openapi.ts from the description of the API.
+// Types for the JSON bodies of the HTTP API. The build generates `openapi.ts` from the OpenAPI description.
 
 import type { components, paths } from "./openapi.js";
 

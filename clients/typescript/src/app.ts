@@ -9,11 +9,17 @@ import { Worker, type WorkerOptions } from "./worker/worker.js";
 const DEADLINE_MS_MAX = 300_000;
 
 export interface AppOptions {
-  /** Addresses of nodes. By default `SCHED_ENDPOINT`, those of `schedcli login`, or `127.0.0.1:7400`. */
+  /** Node addresses. The default is `SCHED_ENDPOINT`, then the addresses that `schedcli login` saved, then `127.0.0.1:7400`. */
   endpoints?: string | readonly string[];
-  /** By default `SCHED_TOKEN`, `SCHED_TOKEN_FILE`, that of `schedcli login`, or the cluster key on this machine. */
+  /**
+   * Access token. By default, it comes from `SCHED_TOKEN`, `SCHED_TOKEN_FILE`, the login that `schedcli login` saved, or the cluster key on
+   * this machine.
+   */
   token?: string;
-  /** Namespace of the tasks. By default `SCHED_NAMESPACE`. A worker serves all namespaces of its token. */
+  /**
+   * Namespace of the tasks; the default is `SCHED_NAMESPACE`. It does not restrict a worker, which serves all namespaces that its token
+   * allows.
+   */
   namespace?: string;
   /** How long a call is retried while no node responds; 10 s by default. After that, calls fail at once until a node responds. */
   deadline?: Duration;
@@ -21,7 +27,7 @@ export interface AppOptions {
 
 type Options<Schemas> = Omit<JobOptions, "args" | "result"> & Schemas;
 
-/** The jobs of an application. It connects at the first call, and does not keep the process alive. */
+/** An application, which groups a set of jobs. It connects to the cluster at the first call, and does not keep the process alive. */
 export class App {
   readonly name: string;
   /** @internal */
@@ -38,9 +44,11 @@ export class App {
     this.backend = new ClusterBackend({ ...options, deadlineMs });
   }
 
-  /** Defines a job. Its types are those of the handler. */
+  /** Defines a job. Its argument and result types are inferred from the handler. */
   job<Args = void, Result = void>(name: string, handler: Handler<Args, Result>): Job<Args, Result>;
-  /** Defines a job. Its types are those of the schemas, or else of the handler. */
+  /**
+   * Defines a job. Its argument and result types are inferred from the schemas in `options`, or from the handler if there are no schemas.
+   */
   job<Received = void, Returned = void, Args = Received, Result = Returned>(
     name: string,
     options: Options<{ args?: Schema<Args, Received>; result?: Schema<Returned, Result> }>,

@@ -2,17 +2,20 @@ import type { Assignment } from "./api.js";
 
 /** The second argument of a handler. */
 export interface Context {
-  /** Aborts at a cancel, a time limit, a lost lease, or the end of the worker's grace. The handler's result no longer counts then. */
+  /**
+   * Aborts if the run is cancelled, exceeds a time limit or loses its lease, or if the worker's grace period for shutdown ends. After that,
+   * the handler's result is ignored.
+   */
   readonly signal: AbortSignal;
-  /** The run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key for other systems. */
+  /** Id of the run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key for other systems. */
   readonly run: string;
   /** Number of this try, from 1. It grows only when the job fails. */
   readonly tryNumber: number;
   /** Number of this attempt, from 1. Unlike `tryNumber`, it also grows after a snooze or a lost worker. */
   readonly attemptNumber: number;
-  /** When the run was to start. */
+  /** The time for which the run was scheduled. */
   readonly scheduledAt: Date;
-  /** All that the node has sent, such as `traceparent`, `params` and `inputs`. */
+  /** The complete assignment that the node sent, including `traceparent`, `params` and `inputs`. */
   readonly assignment: Assignment;
   /** Reports progress, from 0 to 100. */
   readonly progress: (percent: number, message?: string) => void;
@@ -20,7 +23,7 @@ export interface Context {
 
 /** @internal */
 export class AttemptContext implements Context {
-  // The controller is created on demand, because that takes longer than all the rest of an empty job.
+  // The controller is created on first use, because creating it costs more than all the other work of running an empty job.
   #controller: AbortController | undefined;
   hasReadSignal = false;
 

@@ -14,17 +14,17 @@ export function toMilliseconds(name: string, duration: Duration): number {
   throw new RangeError(`${name}: ${duration} is not a duration; expected milliseconds, or a text such as "30s" or "1h30m"`);
 }
 
-/** A negative delay, as from `due - Date.now()`, means now. */
+/** Replaces a negative delay with 0, which means now. An expression such as `due - Date.now()` can produce a negative delay. */
 export function notNegative(delay: Duration): Duration {
   return typeof delay === "number" ? Math.max(delay, 0) : delay;
 }
 
-/** Writes a duration for the node, which checks it. */
+/** Formats a duration as a string for a request. Validation is left to the node. */
 export function toText(duration: Duration | undefined): string | undefined {
   return typeof duration === "number" ? `${Math.ceil(duration)}ms` : duration;
 }
 
-/** Returns a time in milliseconds that never goes back, and is the same in all threads. */
+/** Returns the time in milliseconds, from a monotonic clock that all threads share. */
 export function now(): number {
   const [seconds, nanoseconds] = process.hrtime();
   return seconds * 1000 + Math.floor(nanoseconds / 1e6);

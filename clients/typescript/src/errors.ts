@@ -9,10 +9,10 @@ export class SchedError extends Error {
   }
 }
 
-/** A handler throws this to fail its run without another try. */
+/** A handler throws this to fail its run without a retry. */
 export class GiveUp extends SchedError {}
 
-/** A handler throws this to run again later, without using a try. */
+/** A handler throws this to run again later. The current attempt does not count against the job's limit on tries. */
 export class Snooze extends SchedError {
   readonly delayMs: number;
 
@@ -25,7 +25,7 @@ export class Snooze extends SchedError {
 /** The value of `signal.reason` when the worker stops a handler. */
 export class Stopped extends SchedError {}
 
-/** An argument or result does not fit its schema, or JSON cannot carry it. The message names it. */
+/** An argument or result does not match its schema, or cannot be represented in JSON. The message names the invalid value. */
 export class InvalidValue extends SchedError {}
 
 /** The job has failed, and has no try left. */
@@ -34,10 +34,10 @@ export class JobFailed extends SchedError {}
 /** The job was cancelled. */
 export class JobCancelled extends SchedError {}
 
-/** The job has finished, but its result was too large, was no JSON, or did not fit its schema. */
+/** The job has finished, but its result was too large, could not be represented in JSON, or did not match its schema. */
 export class ResultNotStored extends SchedError {}
 
-/** The job has not ended within the time given to `result`. It continues. */
+/** The job has not ended within the timeout passed to `result`. The job itself is not cancelled. */
 export class ResultTimeout extends SchedError {}
 
 /** The token is missing or cannot be read. */
@@ -46,7 +46,7 @@ export class CredentialsError extends SchedError {}
 /** The server does not belong to the token's cluster, so the token was not sent to it. */
 export class Untrusted extends SchedError {}
 
-/** No node has responded in time. A change may have happened all the same. */
+/** No node has responded in time. The cluster may still have carried out the call. */
 export class Unreachable extends SchedError {}
 
 /** The cluster has rejected a call. */
@@ -56,7 +56,10 @@ export class Refused extends SchedError {
   }
 }
 
-/** `enqueueMany` has failed after the cluster accepted some calls. `handles` has those, at the positions of their arguments. */
+/**
+ * `enqueueMany` has failed after the cluster accepted some calls. `handles` contains a handle for each accepted call, at the same index as
+ * the call's argument.
+ */
 export class PartlyEnqueued extends SchedError {
   constructor(
     readonly handles: (Handle<unknown> | undefined)[],

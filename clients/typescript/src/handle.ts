@@ -4,10 +4,16 @@ import type { Duration } from "./duration.js";
 
 /** An enqueued call of a job. */
 export interface Handle<Result> {
-  /** Id of its task. `job.handle(id)` makes a handle from it. */
+  /** Id of the task that was created for this call. Pass it to `job.handle(id)` to get a handle again later. */
   readonly id: number;
-  /** Waits for the end, by default without a limit. Throws `JobFailed`, `JobCancelled`, `ResultNotStored` or `ResultTimeout`. */
+  /**
+   * Waits for the job to end, and returns its result. By default there is no timeout. Throws `JobFailed`, `JobCancelled`, `ResultNotStored`
+   * or `ResultTimeout`.
+   */
   result(options?: { timeout?: Duration }): Promise<Result>;
-  /** Removes the call, or aborts the signal of its handler. A call that has ended keeps its result. */
+  /**
+   * Cancels the call. A waiting call is removed, and a running handler has its `signal` aborted. A call that has already ended keeps its
+   * result.
+   */
   cancel(): Promise<void>;
 }

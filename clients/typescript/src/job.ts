@@ -14,31 +14,34 @@ const NOT_STORED = "the job has finished, but its result is not stored";
 
 export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;
 
-/** Options that are left out have the cluster's defaults. */
+/** Options of a job. If an option is omitted, the cluster's default applies. */
 export interface JobOptions {
-  /** Schema of the argument. `enqueue` takes its input, and the handler gets its output. */
+  /** Schema of the argument. `enqueue` takes the schema's input type, and the handler receives the schema's output type. */
   args?: Schema;
-  /** Schema of the result. The handler returns its input, and `handle.result` gives its output. */
+  /** Schema of the result. The handler returns the schema's input type, and `handle.result` returns the schema's output type. */
   result?: Schema;
-  /** By default the name of the application. */
+  /** Name of the job's queue. The default is the name of the application. */
   queue?: string;
   /** Maximum number of tries, including the first. */
   tries?: number;
   /** Delay before the second try. Further delays grow. */
   retryDelay?: Duration;
-  /** An attempt that takes longer fails. */
+  /** Maximum duration of an attempt. An attempt that takes longer fails. */
   timeLimit?: Duration;
-  /** An attempt that reports no progress for so long fails. */
+  /** An attempt fails if it reports no progress for this long. */
   progressTimeout?: Duration;
-  /** How long the cluster waits for a silent worker; 10 s by default. An exclusive job must stop before that. */
+  /**
+   * How long the cluster waits for an unresponsive worker before it gives up the attempt; 10 s by default. An exclusive job, whose attempts
+   * must never overlap, must stop before this time is over.
+   */
   lease?: Duration;
-  /** From -100 to 100; higher ones start first. */
+  /** Priority, from -100 to 100. Runs with a higher priority start first. */
   priority?: number;
-  /** Rate limit for starts, across all workers: `"10/s"`, `"5/10s"`. */
+  /** Limits how often runs start, across all workers. Examples: `"10/s"`, `"5/10s"`. */
   rate?: string;
   /** Maximum number of runs at once, across all workers. */
   concurrency?: number;
-  /** Makes the job periodic. It then gets no argument. */
+  /** A cron expression that makes the job periodic. Periodic runs get no argument. */
   cron?: string;
   /** Makes the job periodic, with a fixed interval. */
   every?: Duration;
@@ -49,15 +52,18 @@ export interface JobOptions {
 }
 
 export interface EnqueueOptions {
-  /** Start after this time. */
+  /** Delay before the job starts. */
   delay?: Duration;
-  /** Start at this instant; at once if it is past. */
+  /** Time at which the job starts. If this time is in the past, the job starts at once. */
   at?: Date;
-  /** From -100 to 100; higher ones start first. */
+  /** Priority, from -100 to 100. Runs with a higher priority start first. */
   priority?: number;
-  /** Key for deduplication: of this job's calls with the same key, at most one waits at a time. */
+  /** Deduplication key. For each job and key, at most one call waits in the queue at a time. */
   key?: string;
-  /** What happens to the waiting call with the same key: it stays (the default), or gets the new argument and time. */
+  /**
+   * Applies if a call with the same key is already waiting. `"keep"` (the default) leaves that call unchanged. `"replace"` gives it the new
+   * argument and start time.
+   */
   ifExists?: "keep" | "replace";
 }
 
@@ -75,9 +81,9 @@ const POLICY_OPTIONS = [
 
 export type AnyJob = Job<never, unknown>;
 
-/** Receiver of an application's calls: the cluster, or a test. */
+/** The destination of enqueued jobs: a real cluster, or a fake queue in tests. */
 export interface Backend {
-  /** Enqueues the job once for each element of `calls`, which holds the argument of that call as JSON. */
+  /** Enqueues the job once for each element of `calls`. Each element is a job argument, encoded as JSON. */
   enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]>;
   handle(job: AnyJob, id: number): Handle<unknown>;
 }
@@ -89,7 +95,7 @@ export interface JobOwner {
   readonly backend: Backend;
 }
 
-/** A function that workers run. `app.job` makes one. */
+/** A function that workers run. Use `app.job` to create a job. */
 export class Job<Args, Result> {
   readonly name: string;
   readonly queue: string;
@@ -117,20 +123,20 @@ export class Job<Args, Result> {
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
     checkOptions(this.name, options, ["delay", "at", "priority", "key", "ifExists"]);
     if (options.ifExists && options.key === undefined) throw new TypeError(`${this.name}: ifExists needs a key`);
-    // Different objects convert to the same string, so unrelated calls would be dropped as duplicates. The same goes for `null`.
+    // Reject objects and `null` as keys. Different objects convert to the same string, so unrelated calls would be dropped as duplicates.
     if (typeof options.key === "object") throw new TypeError(`${this.name}: key: expected a text`);
     const [handle] = await this.#app.backend.enqueue(this, [await this.encodeArgs(args)], options);
     return handle as Handle<Result>;
   }
 
-  /** Enqueues a call for each argument, in batches. If an argument does not fit the schema, none is enqueued. */
+  /** Enqueues a call for each argument, in batches. If any argument does not match the schema, no call is enqueued. */
   async enqueueMany(list: Iterable<Args>, options: Omit<EnqueueOptions, "key" | "ifExists"> = {}): Promise<Handle<Result>[]> {
     checkOptions(this.name, options, ["delay", "at", "priority"]);
     const calls = await Promise.all(Array.from(list, (args, index) => this.encodeArgs(args, `[${index}]`)));
     return (await this.#app.backend.enqueue(this, calls, options)) as Handle<Result>[];
   }
 
-  /** Returns the handle of an earlier call of this job. For any other id, its methods throw `Refused`. */
+  /** Returns a handle for an earlier call of this job. If `id` is not a call of this job, the handle's methods throw `Refused`. */
   handle(id: number): Handle<Result> {
     return this.#app.backend.handle(this, checkInteger("id", id, 1, Number.MAX_SAFE_INTEGER)) as Handle<Result>;
   }
@@ -160,7 +166,7 @@ export class Job<Args, Result> {
       if (bytes > RESULT_BYTES_MAX) throw new InvalidValue(`${name}: result: has ${bytes} bytes; expected at most ${RESULT_BYTES_MAX}`);
       return json;
     } catch (error) {
-      // The job still counts as finished: its work is done, and a failure would cause that work to be repeated.
+      // Return a placeholder instead of failing the job. The job's work is done, and a failure would cause that work to be repeated.
       const reason = (error instanceof Error ? error.message : String(error)).slice(0, 1000).toWellFormed();
       console.error(`sched: ${NOT_STORED}:`, reason);
       return JSON.stringify({ [UNSTORED]: reason });
@@ -200,7 +206,10 @@ export class Job<Args, Result> {
   }
 }
 
-/** Turns `InvalidValue` into `GiveUp`, because a retry would get the same argument. Other errors of a schema are retried. */
+/**
+ * Turns `InvalidValue` into `GiveUp`, because a retry would get the same argument. Any other error that the schema throws is rethrown, so
+ * the job is retried.
+ */
 function giveUp(error: unknown): never {
   throw error instanceof InvalidValue ? new GiveUp(error.message) : error;
 }

@@ -1,4 +1,4 @@
-/** Rejects unknown options. JavaScript would ignore a misspelled one. */
+/** Throws on unknown options, because JavaScript would silently ignore a misspelled option. */
 export function checkOptions<Options extends object>(subject: string, options: Options, known: readonly (keyof Options)[]): void {
   if (typeof options !== "object" || !options) throw new TypeError(`${subject}: expected an object with options, not ${options}`);
   const unknown = Object.keys(options).find((name) => !known.includes(name as keyof Options));

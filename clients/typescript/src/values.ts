@@ -1,5 +1,6 @@
-// Arguments and results travel as JSON. The sender checks a value and sends it as it was given; the receiver gets the output of the schema.
-// So a transform never sees its own output. What JSON would change silently is rejected.
+// Encodes arguments and results as JSON. The sender validates a value against the schema, but sends the original value. The receiver
+// applies the schema and uses its output. This way, a schema's transform is never applied twice to the same value. Values that JSON would
+// silently change are rejected.
 
 import { types } from "node:util";
 import { InvalidValue } from "./errors.js";
@@ -7,7 +8,7 @@ import { InvalidValue } from "./errors.js";
 /** Maximum nesting of a value. The node parses 128 levels, and the request around the value uses some of them. */
 const DEPTH_MAX = 100;
 
-/** A validator that follows [Standard Schema](https://standardschema.dev), for example of Zod or Valibot. */
+/** A validator that follows [Standard Schema](https://standardschema.dev), for example from Zod or Valibot. */
 export interface Schema<Input = unknown, Output = Input> {
   readonly "~standard": {
     readonly version: 1;
@@ -23,7 +24,9 @@ interface Issue {
   readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
 }
 
-/** Returns the JSON of a value, or nothing for `undefined`. `name` is for errors. */
+/**
+ * Validates a value and returns it as JSON. Returns `undefined` if the value is `undefined`. `name` identifies the value in error messages.
+ */
 export async function encode(name: string, value: unknown, schema: Schema | undefined): Promise<string | undefined> {
   const dates = new Map<number, string>();
   if (value !== undefined) checkJson(value, [name], dates);
@@ -36,9 +39,9 @@ export async function encode(name: string, value: unknown, schema: Schema | unde
   throw new InvalidValue(`${paths}: a Date arrives as text; expected a schema that converts it back, such as z.coerce.date()`);
 }
 
-/** Returns what the receiver of a value gets. */
+/** Validates a received value against the schema, and returns the schema's output. */
 export async function decode(name: string, value: unknown, schema: Schema): Promise<unknown> {
-  // JSON has no `undefined`, and other languages send `null` in its place.
+  // If the schema rejects `null`, try `undefined`, because JSON has no `undefined` and other languages send `null` in its place.
   if (value === null) return validate(name, null, schema).catch(() => validate(name, undefined, schema));
   return validate(name, value, schema);
 }
@@ -55,7 +58,10 @@ function formatPath([name, ...steps]: PropertyKey[]): string {
   return String(name) + steps.map((step) => (typeof step === "number" ? `[${step}]` : `.${String(step)}`)).join("");
 }
 
-/** Throws unless JSON carries the value unchanged. Dates pass, and `dates` gets their times and paths. */
+/**
+ * Throws if a round trip through JSON would change the value. Dates are allowed as an exception, and the time and path of each `Date` are
+ * recorded in `dates`.
+ */
 function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, string>): void {
   if (value === null || typeof value === "boolean" || Number.isFinite(value)) return;
   if (typeof value === "string" && value.isWellFormed()) return;
@@ -71,7 +77,7 @@ function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, strin
   }
 }
 
-/** Whether a value is a plain object, even one from another `vm` context, as some test runners create. */
+/** Whether a value is a plain object. This also recognizes objects from another `vm` context, which some test runners use. */
 function isPlainObject(value: unknown): value is Record<string, unknown> {
   return typeof value === "object" && value !== null && Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null;
 }
@@ -82,7 +88,10 @@ function describeValue(value: unknown): string {
   return typeof value === "object" ? `an instance of ${value?.constructor?.name}` : `a ${typeof value}`;
 }
 
-/** Whether `received` has the Dates of `expected`. One that the caller has not given may differ, for example the default "now". */
+/**
+ * Whether every `Date` in `expected` is also in `received`, with the same time. The time may differ if the caller did not supply the
+ * `Date`, for example if the schema defaults to the current time.
+ */
 function keepsDates(expected: unknown, received: unknown, given: Map<number, string>): boolean {
   if (types.isDate(expected)) return types.isDate(received) && (+received === +expected || !given.has(+expected));
   if (!Array.isArray(expected) && !isPlainObject(expected)) return true;

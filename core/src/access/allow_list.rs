@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// The names that are allowed. Without a list, all are.
+/// A set of allowed names. If the inner value is `None`, every name is allowed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AllowList(Option<BTreeSet<String>>);
 
@@ -25,7 +25,7 @@ impl AllowList {
         self.0.is_none()
     }
 
-    /// Returns the names, unless all are allowed.
+    /// Returns the allowed names, or `None` if every name is allowed.
     pub fn names(&self) -> Option<&BTreeSet<String>> {
         self.0.as_ref()
     }
@@ -41,7 +41,7 @@ impl AllowList {
         self.0.as_ref().is_none_or(begins)
     }
 
-    /// Whether everything that another list allows is allowed.
+    /// Whether this list allows every name that `other` allows.
     pub fn is_superset_of(&self, other: &AllowList) -> bool {
         match (&self.0, &other.0) {
             (None, _) => true,
@@ -50,7 +50,7 @@ impl AllowList {
         }
     }
 
-    /// Returns the list of what both lists allow, or `None` if that is nothing.
+    /// Returns the intersection of the two lists, or `None` if the intersection is empty.
     pub fn overlap(&self, other: &AllowList) -> Option<AllowList> {
         let both = match &self.0 {
             None => other.clone(),
@@ -59,7 +59,7 @@ impl AllowList {
         both.names().is_none_or(|names| !names.is_empty()).then_some(both)
     }
 
-    /// Checks the number of names and each name.
+    /// Checks that the list is not too long and that each name is valid.
     pub(crate) fn check(&self, field: &str) -> Result<(), Rejection> {
         let most = limits::ALLOW_LIST_NAMES_MAX;
         let Some(names) = &self.0 else { return Ok(()) };
@@ -70,7 +70,7 @@ impl AllowList {
     }
 }
 
-/// The names, separated by commas; `any` or `none`.
+/// Writes the names, separated by commas. Writes `any` if every name is allowed, and `none` if the list is empty.
 impl fmt::Display for AllowList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {

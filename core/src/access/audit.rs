@@ -1,9 +1,9 @@
 //! The audit log: who changed what, from where.
 //!
-//! `apply` writes the lines together with the changes, so no change is without its line. Changes of one caller in one log entry share a
-//! line. A line contains no secrets and no payloads.
+//! `apply` writes the lines together with the changes, so every change is recorded. Changes that one caller makes in the same Raft log
+//! entry share a line. A line contains no secrets and no payloads.
 //!
-//! Each line contains the hash of the previous one. So an exported log shows whether lines were changed or removed.
+//! Each line contains the hash of the previous line. So an exported log shows whether lines were changed or removed.
 
 use super::{Principal, Role};
 use crate::call::Call;
@@ -16,12 +16,13 @@ use sha2::{Digest, Sha256};
 use std::fmt::Write;
 
 impl AuditLogPart {
-    /// Both parts.
+    /// Both parts of the audit log.
     pub const ALL: [AuditLogPart; 2] = [AuditLogPart::Cluster, AuditLogPart::Tasks];
 
-    /// Returns the part for the accepted calls of a kind.
+    /// Returns the part of the audit log that records `call` if the call is accepted.
     pub(crate) fn for_call(call: Call) -> Self {
-        // Sign-ons and calls within a namespace have no limit, and must not push the changes of admins out of the log.
+        // The `Tasks` part records sign-ons, and calls that concern a single namespace. There can be any number of them, and they must not
+        // push the admins' changes out of the `Cluster` part.
         match call.permission() {
             Some(needed) if needed.everywhere && needed.role.includes(Role::Operator) && call != Call::SignOn => {
                 Self::Cluster
@@ -32,12 +33,12 @@ impl AuditLogPart {
     }
 }
 
-/// Outcome of the calls of a line.
+/// Outcome of the calls that an audit line records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AuditOutcome {
-    /// They were carried out.
+    /// The calls were carried out.
     Done,
-    /// They were refused, this many times within a minute.
+    /// The call was rejected. The value is the number of rejections within one minute.
     Refused(u64),
 }
 
@@ -46,27 +47,27 @@ pub enum AuditOutcome {
 pub struct AuditLine {
     /// SHA-256 of the previous line, see [`hash`](Self::hash). Zeros in the first line.
     pub previous: [u8; 32],
-    /// Time of the state.
+    /// The state machine's time when this line was written.
     pub at: Timestamp,
-    /// Index of the log entry.
+    /// Index of the Raft log entry that produced this line.
     pub index: u64,
     /// Caller; absent if the call was not authenticated.
     pub principal: Option<Principal>,
-    /// Name of the caller at that time.
+    /// Name that the caller had at the time of the call.
     pub name: String,
     /// Address of the caller, if it is known.
     pub address: Option<IpAddr>,
-    /// Call.
+    /// The call that was made.
     pub call: Call,
-    /// Outcome.
+    /// Whether the call was carried out or rejected.
     pub outcome: AuditOutcome,
-    /// What was changed, for example `task 42`.
+    /// The objects that the call changed, for example `task 42`.
     pub objects: Vec<String>,
 }
 
 impl AuditLine {
-    /// Returns the line's hash: the SHA-256 of the previous hash, followed by the other fields as text, in their order, one per line. Times
-    /// are in milliseconds. So others can check a log, too.
+    /// Returns the line's SHA-256 hash. The input is the previous hash, followed by the other fields as strings, in declaration order and
+    /// separated by newlines. Times are in milliseconds. This simple format lets external tools verify a log too.
     pub fn hash(&self) -> [u8; 32] {
         let mut text = String::with_capacity(128);
         let _ = write!(text, "{}\n{}\n", self.at.as_millis(), self.index);
@@ -85,11 +86,12 @@ impl AuditLine {
     }
 }
 
-/// Checks that lines follow each other unchanged and without gaps. `previous` is the hash before the first one: zeros, or the result of the
-/// last check. Returns the hash of the last line, which the cluster confirms: it is in the next line, or in [`AuditLogPosition`].
+/// Checks that `lines` form an unbroken hash chain. `previous` is the hash of the line before them: zeros at the start of the log, or else
+/// the result of the previous check. Returns the hash of the last line. To confirm that hash, compare it with the hash that the cluster
+/// stores in the next line or in [`AuditLogPosition`].
 ///
 /// # Errors
-/// The position of the first line that does not fit.
+/// Returns the position of the first line that breaks the chain.
 pub fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32], usize> {
     let mut hash = previous;
     for (position, line) in lines.iter().enumerate() {
@@ -101,10 +103,11 @@ pub fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8;
     Ok(hash)
 }
 
-/// Returns the number of the first line that is not older than `at`. After a reset of the clock, lines around it may be missing.
+/// Returns the number of the first line written at or after `at`. If the clock was reset, timestamps are out of order, and the search may
+/// skip lines written around the reset.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn first_line_since(
     view: &impl View,
     log: AuditLogPart,

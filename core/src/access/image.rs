@@ -13,7 +13,7 @@ pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
     list.names().is_none_or(|names| names.iter().any(fits))
 }
 
-/// Adds what the engines add to short names: `alpine` is `docker.io/library/alpine`.
+/// Expands a short image name as container engines do. For example, `alpine` becomes `docker.io/library/alpine`.
 fn qualify_image_name(image: &str) -> String {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => image.to_owned(),
@@ -22,10 +22,10 @@ fn qualify_image_name(image: &str) -> String {
     }
 }
 
-/// Returns an image without tag and digest.
+/// Returns an image name without its tag and digest.
 fn repository(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or(image);
-    // A colon before the last slash belongs to a port.
+    // Look for the tag only after the last slash, because an earlier colon introduces the registry's port.
     let last = name.rfind('/').map_or(0, |slash| slash + 1);
     name[last..].find(':').map_or(name, |colon| &name[..last + colon])
 }

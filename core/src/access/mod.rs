@@ -1,17 +1,19 @@
 //! Access control: access tokens with roles, rules of namespaces, secrets, and the audit log.
 //!
 //! A caller authenticates with a token. The API layer compares the secret with the hash in the token's record, and passes on the token's
-//! id: the [`Principal`] of the command. `apply` then decides at the command's place in the log. So a revocation holds for every later
-//! command, whichever node has forwarded it. Reads are decided by the same [`Access`], on the view that they read.
+//! id: the [`Principal`] of the command. `apply` then checks the caller's rights as they are at the command's position in the log. So a
+//! revocation holds for every later command, whichever node has forwarded it. The same [`Access`] type authorizes reads, using the view of
+//! the tables that the read uses.
 //!
-//! [`Call::permission`](crate::call::Call::permission) is the one table of what each call needs. Records of other namespaces look like
-//! records that do not exist.
+//! [`Call::permission`](crate::call::Call::permission) defines the permission that each call requires. If a caller has no access to a
+//! namespace, its records appear not to exist.
 //!
 //! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the call by its name. [`Access::read`] says
-//! what a token may do, and [`Access::check_call`] whether that includes the call; for each record that a reply contains,
-//! [`Access::can_access_task`] decides. Before a task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
+//! what a token may do, and [`Access::check_call`] checks that it may make the call. [`Access::can_access_task`] decides which records the
+//! reply may contain. Before a task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
-//! Not here: secrets of tokens and their comparison (`sched-trust`), rate limits, and decryption. They need randomness, clocks or keys.
+//! Generating and comparing token secrets (`sched-trust`), rate limits and decryption are implemented elsewhere, because they need
+//! randomness, clocks or keys.
 
 mod allow_list;
 mod audit;
@@ -50,7 +52,7 @@ use std::fmt;
 /// The caller of a command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Principal {
-    /// The leader itself. No call can have this principal.
+    /// The leader, for commands that it proposes on its own. A client's call never has this principal.
     Leader,
     /// A holder of the cluster key, who is an admin.
     Key {
@@ -62,7 +64,7 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Returns the number under which the principal's request keys are stored: the token's id, which is 0 for the cluster key.
+    /// Returns the id under which this principal's request keys are stored. This is the token id, or 0 for the cluster key and the leader.
     pub fn request_key_owner_id(self) -> u64 {
         match self {
             Principal::Token(id) => id,
@@ -83,34 +85,35 @@ impl fmt::Display for Principal {
 
 /// Name of the leader in the audit log.
 const LEADER_NAME: &str = "leader";
-/// Name of every holder of the cluster key.
+/// User name given to every caller who authenticates with the cluster key.
 const ADMIN_NAME: &str = "admin";
 
-/// What a principal may do, according to the state.
+/// A caller and its rights, as read from the replicated state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Access {
     /// The principal.
     pub principal: Principal,
-    /// The name of its token. Several tokens can have the same name. Empty for the leader.
+    /// Name of the caller's token, or an empty string for the leader. Several tokens can have the same name.
     pub name: String,
-    /// Its rights.
+    /// The caller's rights.
     pub rights: Rights,
-    /// Whether its token works only once, in exchange for something else.
+    /// Whether the caller has a one-time token, which can only be exchanged for a personal token or for cluster membership.
     pub is_exchange_only: bool,
 }
 
 impl Access {
-    /// Reads what a caller may do. A token expires by the time of the state; while that stands still, the token stays valid.
+    /// Reads a caller's rights. Token expiry is checked against the state machine's time, so a token does not expire while that time stands
+    /// still.
     ///
-    /// The inner error is the reply to the caller: the token is unknown, revoked or expired.
+    /// The inner error is the rejection to send to the caller if the token is unknown, revoked or expired.
     ///
     /// # Errors
-    /// When the tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn read(view: &impl View, principal: Principal) -> Result<Result<Self, Rejection>, StorageFault> {
         Self::read_at(view, principal, || Ok(SchedulerMetadata::read(view)?.now))
     }
 
-    /// Reads what a caller may do at the given time, which matters only for tokens that expire.
+    /// Reads a caller's rights at the time that `now` returns. `now` is called only if the token has an expiry time.
     pub(crate) fn read_at(
         view: &impl View,
         principal: Principal,
@@ -149,7 +152,7 @@ impl Access {
         }
     }
 
-    /// Returns the access of the leader itself.
+    /// Returns the rights with which the leader's own commands run.
     pub(crate) fn for_leader() -> Self {
         Self::with_admin_rights(Principal::Leader, "")
     }
@@ -158,8 +161,8 @@ impl Access {
         Self { principal, name: name.to_owned(), rights: Rights::from_role(Role::Admin), is_exchange_only: false }
     }
 
-    /// Checks that the principal may make a call, and that it has access to the namespace that the call names. Without a namespace, the
-    /// caller checks [`can_access_namespace`](Self::can_access_namespace) for each record.
+    /// Checks that the principal may make a call, and that it has access to the namespace that the call names. If `namespace` is `None`,
+    /// the calling code must check [`can_access_namespace`](Self::can_access_namespace) for each record.
     ///
     /// # Errors
     /// The error names the missing right.
@@ -198,7 +201,8 @@ impl Access {
         }
     }
 
-    /// Leaves out the grants whose role is too low for a call. Handlers then need to check only namespaces and tasks, and no roles.
+    /// Removes the grants whose role is too low for `call`. After that, a handler only has to check namespaces and tasks, and can ignore
+    /// roles.
     #[must_use]
     pub fn for_call(mut self, call: Call) -> Self {
         if let Some(needed) = call.permission().filter(|_| !self.rights.more.is_empty()) {
@@ -208,13 +212,14 @@ impl Access {
                 namespaces: namespaces.clone(),
                 tasks: tasks.clone(),
             });
-            // If no grant is left, `check_call` refuses the call.
+            // If no grant has a sufficient role, keep the rights unchanged, because `check_call` rejects the call anyway.
             self.rights = Rights::from_grants(grants).unwrap_or(self.rights);
         }
         self
     }
 
-    /// Returns the command that creates a token like the principal's, with another role or with access to all namespaces.
+    /// Returns a `schedcli token create` command to suggest in an error message. The suggested token has the caller's name and the given
+    /// `role`. It keeps the caller's namespaces, unless `everywhere` asks for all namespaces.
     fn token_creation_command(&self, role: Role, everywhere: bool) -> String {
         let name = Some(self.name.as_str()).filter(|name| is_plain_word(name));
         let command = format!("schedcli token create {} --role {role}", name.unwrap_or("NAME"));
@@ -229,10 +234,10 @@ impl Access {
         }
     }
 
-    /// Checks that the principal has access to a namespace that it names.
+    /// Checks that the principal has access to `namespace`.
     ///
     /// # Errors
-    /// The token has no access to it.
+    /// Fails if the principal's token has no access to the namespace.
     pub fn check_namespace(&self, namespace: &str) -> Result<(), Rejection> {
         if self.rights.reaches(namespace) {
             return Ok(());
@@ -241,11 +246,11 @@ impl Access {
         Err(denied_error(format!("{name:?} has no access to namespace {namespace:?}, only to {namespaces}")))
     }
 
-    /// Checks that the principal may let a calendar follow a source. Only admins may name a file of the nodes: like a backup,
-    /// it can expose anything.
+    /// Checks that the principal may use `source` as the source of a calendar. Only admins may name a file on the nodes, because reading
+    /// such a file can expose as much as a backup can.
     ///
     /// # Errors
-    /// The source is a file, and the principal is not an admin.
+    /// Fails if the source is a file and the principal is not an admin.
     pub fn check_calendar_source(&self, source: &CalendarSource) -> Result<(), Rejection> {
         if source.file_path().is_some() && self.check_call(Call::Backup, None).is_err() {
             let problem = "only admins can let a calendar follow a file of the nodes; use its web address";
@@ -254,15 +259,16 @@ impl Access {
         Ok(())
     }
 
-    /// Whether the principal has access to a whole namespace. Records of other namespaces must look like records that do not exist.
+    /// Whether the principal has access to all tasks in a namespace. Records that the principal cannot access must appear not to exist.
     pub fn can_access_namespace(&self, namespace: &str) -> bool {
         self.rights.grants().any(|(_, namespaces, tasks)| namespaces.allows(namespace) && tasks.is_any())
     }
 
-    /// Whether the principal has access to a task and its runs. The definition is read only for a token that is limited to some tasks.
+    /// Whether the principal has access to a task and its runs. This reads the task from the tables only if the token is limited to certain
+    /// task names.
     ///
     /// # Errors
-    /// When the tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn can_access_task(&self, view: &impl View, namespace: &str, id: TaskId) -> Result<bool, StorageFault> {
         let has_all = self.can_access_namespace(namespace);
         if has_all || !self.rights.reaches(namespace) {
@@ -277,7 +283,7 @@ impl Access {
     /// Checks the name, queues and labels that a worker announces.
     ///
     /// # Errors
-    /// Names the first name, queue or label that the token does not allow.
+    /// Fails if the token does not allow the name, a queue or a label. The error reports the first violation.
     pub fn check_worker(
         &self,
         worker: &str,
@@ -296,7 +302,8 @@ impl Access {
                 "the queue {NODE_QUEUE:?} is for the cluster itself; only the workers of nodes can serve it"
             )));
         }
-        // Built-in actions get secrets. A submitter that ran them itself could read those that are only for some hosts.
+        // A worker with the role `app` must not serve built-in actions, because workers for these actions receive secrets. Otherwise an
+        // application could submit a task, run it on its own worker, and so read secrets that are restricted to certain hosts.
         let is_built_in = |queue: &String| queue.starts_with(ACTION_KIND_QUEUE_PREFIX);
         if self.rights.role == Role::App && (queues.is_empty() || queues.iter().any(is_built_in)) {
             return Err(denied_error(format!(
@@ -324,7 +331,8 @@ impl Access {
         }
     }
 
-    /// Whether the principal may continue a worker's session: its own, or one that its token could have opened.
+    /// Whether the principal may resume a worker's session. It may if it opened the session, or if its token would allow opening an
+    /// identical session.
     pub(crate) fn can_resume_session(&self, session: &Session) -> bool {
         self.principal == session.principal
             || (self.rights.namespaces.is_superset_of(&session.namespaces)
@@ -332,7 +340,8 @@ impl Access {
     }
 }
 
-/// Whether a suggested command can contain a name as it is. Others would look like flags, or need quotes, which differ between shells.
+/// Whether `name` can appear unquoted in a suggested shell command. Other names would look like flags or need quoting, and quoting differs
+/// between shells.
 fn is_plain_word(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c))
 }

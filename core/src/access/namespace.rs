@@ -1,6 +1,7 @@
 //! Rules of namespaces: what their tasks may do.
 //!
-//! The leader checks a task when it is submitted. Leader and worker check it again at each start, because the rules may be newer.
+//! The leader checks a task when it is submitted. The leader and the worker check the task again whenever a run starts, because the rules
+//! may have changed.
 
 use super::{AllowList, denied_error, image, is_plain_word};
 use crate::access::egress::EgressRule;
@@ -12,23 +13,25 @@ use serde::{Deserialize, Serialize};
 /// Kinds of actions that rules can name.
 pub const ACTION_KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worker", "container", "kubernetes"];
 
-/// Whether a user is root, by name or by a spelling of the number 0. Only a worker knows the other names that its machine has for root.
+/// Whether `user` means root: the name `root`, or any string that parses as the number 0. Aliases for root are not detected here, because
+/// only a worker knows the users of its machine.
 pub fn is_root(user: &str) -> bool {
     user == "root" || user.parse::<i64>() == Ok(0)
 }
 
-/// What a task does, as far as the rules of its namespace concern it.
+/// The parts of a task's action that are checked against the namespace's rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum ActionSummary<'a> {
     /// Starts a process.
     Command {
-        /// User that the task names.
+        /// The user that the task wants to run as, if any.
         user: Option<&'a str>,
     },
     /// Sends an HTTP request.
     Http {
-        /// Host, as the URL parser returns it. The code that dials it checks its addresses, too: see [`NamespaceRules::egress_rule`].
+        /// Host of the parsed URL. Its resolved addresses are also checked when the connection is made; see
+        /// [`NamespaceRules::egress_rule`].
         host: &'a str,
     },
     /// Sends a mail.
@@ -36,18 +39,18 @@ pub enum ActionSummary<'a> {
         /// Addresses of all recipients.
         to: &'a [&'a str],
     },
-    /// Sleeps.
+    /// Runs the sample action, which only sleeps.
     Sample,
-    /// Runs on a worker of a queue.
+    /// Runs on a worker that serves a named queue.
     Worker,
     /// Runs a container.
     Container {
-        /// Its image.
+        /// The container's image.
         image: &'a str,
     },
     /// Runs a Kubernetes Job.
     Kubernetes {
-        /// Images of its containers.
+        /// The images that the Job's containers use.
         images: &'a [&'a str],
     },
 }
@@ -55,27 +58,30 @@ pub enum ActionSummary<'a> {
 /// The rules of a namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NamespaceRules {
-    /// Kinds of actions, see [`ACTION_KINDS`].
+    /// The kinds of actions that tasks may use; see [`ACTION_KINDS`].
     pub actions: AllowList,
-    /// Users that commands may name. Without a name, they run as the user that the worker chooses. `any` does not include root.
+    /// Users that a command may ask to run as. If a command names no user, the worker chooses the user. The value `any` does not include
+    /// root.
     pub users: AllowList,
-    /// Addresses that http tasks and webhooks may reach. Without a value, the default depends on whether commands are allowed.
+    /// Addresses that http tasks and webhooks may reach. If this is `None`, the default depends on whether commands are allowed.
     pub http: Option<EgressRule>,
-    /// Domains to which mails may go, of tasks and notifications.
+    /// Domains to which tasks and notifications may send mail.
     pub mail_domains: AllowList,
-    /// Maximum number of tasks that have a name or have not ended. Dequeued ones do not count.
+    /// Maximum number of tasks in the namespace. A task counts if it has a name or has not ended yet. Dequeued tasks never count.
     pub tasks_max: Option<u64>,
-    /// Images that containers and Jobs may have: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup` with any tag, or all below
-    /// `ghcr.io/acme/`.
+    /// Images that containers and Kubernetes Jobs may use. An entry is an exact image (`ghcr.io/acme/backup:1.4`), a repository with any
+    /// tag (`ghcr.io/acme/backup`), or a prefix (`ghcr.io/acme/`).
     pub images: AllowList,
-    /// Maximum number of runs that have a slot. The leader assigns no further ones.
+    /// Maximum number of runs that may occupy worker slots at the same time. At this limit, the leader assigns no more of the namespace's
+    /// runs.
     pub running_max: Option<u64>,
-    /// Channels for the problems of tasks that name none. If it is empty, the default channels of the cluster get them.
+    /// Channels that are notified of a task's problems if the task names no channel itself. If this list is empty, the cluster's default
+    /// channels are used.
     pub notify: Vec<String>,
 }
 
 impl Default for NamespaceRules {
-    /// Everything is allowed, except that commands choose their user.
+    /// The default rules allow everything, with one exception: a command may not choose the user that it runs as.
     fn default() -> Self {
         Self {
             actions: AllowList::ANY,
@@ -100,11 +106,11 @@ pub struct Namespace {
 }
 
 impl NamespaceRules {
-    /// Reads the rules that apply to a namespace: its own, those that it [inherits](Self::into_inherited) from `default`, or the built-in
-    /// ones.
+    /// Reads the rules that apply to a namespace. If the namespace has no rules, it [inherits](Self::into_inherited) the rules of the
+    /// namespace `default`. If `default` has no rules either, the built-in rules apply.
     ///
     /// # Errors
-    /// When the tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn read(view: &impl View, namespace: &str) -> Result<Self, StorageFault> {
         for name in [namespace, DEFAULT_NAMESPACE] {
             let found: Option<Namespace> = read_record(view, &Key::Namespace(name))?;
@@ -116,21 +122,21 @@ impl NamespaceRules {
         Ok(Self::default())
     }
 
-    /// Returns the rules of `default` as they apply to another namespace: without users. Commands of one user can read each other, so an
-    /// admin allows users for each namespace.
+    /// Converts the rules of the namespace `default` into the rules that other namespaces inherit. The allowed users are not inherited,
+    /// because commands that run as the same user can read each other's data. An admin must allow users separately for each namespace.
     pub fn into_inherited(self) -> Self {
         Self { users: Self::default().users, ..self }
     }
 
-    /// Whether commands may run as root: only if the list of users names it.
+    /// Whether commands may run as root. They may only if `users` lists root explicitly.
     pub fn allows_root(&self) -> bool {
         self.users.names().into_iter().flatten().any(|user| is_root(user))
     }
 
-    /// Checks what a task of a namespace does.
+    /// Checks that these rules allow a task's action.
     ///
     /// # Errors
-    /// Names the rule, and what it allows.
+    /// Fails if a rule forbids the action. The error names the rule and says what it allows.
     pub fn check(&self, namespace: &str, activity: ActionSummary<'_>) -> Result<(), Rejection> {
         let kind: &str = activity.into();
         if !self.actions.allows(kind) {
@@ -152,7 +158,7 @@ impl NamespaceRules {
         if is_allowed {
             return Ok(());
         }
-        // `--users` replaces the list, so the command repeats it.
+        // The suggested command must also list the users that are already allowed, because `--users` replaces the whole list.
         let users = match self.users.names() {
             Some(names) => {
                 let names: Vec<&str> = names.iter().map(String::as_str).chain([user]).collect();
@@ -175,20 +181,22 @@ impl NamespaceRules {
         }
     }
 
-    /// Checks the host of an http task or webhook, if it is an address. The code that dials a name checks each of its addresses.
+    /// Checks the host of an HTTP task or webhook, if the host is an IP address. For a host name, the resolved addresses are checked later,
+    /// when the connection is made.
     ///
     /// # Errors
-    /// Names the rule that forbids the address.
+    /// Fails if the address is forbidden. The error names the rule.
     pub fn check_host(&self, host: &str) -> Result<(), Rejection> {
         self.egress_rule().check_host(host).map_err(|e| denied_error(e.to_string()))
     }
 
-    /// Checks the address of a recipient.
+    /// Checks that mail may be sent to `address`.
     ///
     /// # Errors
-    /// Names the allowed domains.
+    /// Fails if the domain is not allowed. The error lists the allowed domains.
     pub fn check_recipient(&self, address: &str) -> Result<(), Rejection> {
-        // Relays pass `ann%other.org@example.org` and `other.org!ann@example.org` on to the other domain.
+        // Do not trust the domain if the local part contains `%` or `!`, because mail relays forward `ann%other.org@example.org` and
+        // `other.org!ann@example.org` to `other.org`.
         let domain = match address.rsplit_once('@') {
             Some((local, domain)) if !local.contains(['%', '!']) => domain,
             _ => address,
@@ -199,8 +207,8 @@ impl NamespaceRules {
         Err(denied_error(format_refusal("mails to", domain, &self.mail_domains)))
     }
 
-    /// Returns the addresses that http tasks and webhooks may reach. Commands can connect to private addresses anyway, so these are allowed
-    /// by default where commands are.
+    /// Returns the rule for the addresses that HTTP tasks and webhooks may reach. If the namespace allows commands, the default includes
+    /// private addresses, because a command could connect to them anyway.
     pub fn egress_rule(&self) -> EgressRule {
         let default = || {
             if self.actions.allows("command") { EgressRule::PRIVATE } else { EgressRule::PUBLIC }
@@ -237,7 +245,7 @@ impl NamespaceRules {
     }
 }
 
-/// Says that a rule does not allow a name, and which names it allows.
+/// Formats the error message for a name that a rule does not allow. The message also lists the allowed names.
 fn format_refusal(what: &str, given: &str, allowed: &AllowList) -> String {
     let others = match allowed.names() {
         None => ", which `any` does not include".to_owned(),

@@ -1,5 +1,5 @@
-//! Identity providers, and the rules that give rights to the people who sign on with them. There is no table of users: a sign-on ends in an
-//! ordinary token.
+//! Identity providers, and the rules that give rights to the people who sign on with them. There is no table of users: a successful sign-on
+//! issues an ordinary access token.
 
 use super::{Grant, Rights, Role};
 use crate::error::Rejection;
@@ -8,32 +8,33 @@ use crate::task::validate;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Statements about a person, as name and value. A list has one pair for each item, and a nested claim a name with dots.
+/// The claims that an identity provider makes about a person, as name-value pairs. A claim whose value is a list becomes one pair per item.
+/// A nested claim gets a dotted name.
 pub type Claims = BTreeSet<(String, String)>;
 
 /// The record of an identity provider.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Provider {
-    /// Issuer, exactly as its tokens name it.
+    /// The issuer, exactly as it appears in the provider's ID tokens.
     pub issuer: String,
-    /// The cluster's id at the provider.
+    /// The client id under which the cluster is registered with the provider.
     pub client_id: String,
-    /// Scopes to ask for, beside the usual ones.
+    /// OAuth scopes to request in addition to the default scopes.
     pub scopes: Vec<String>,
-    /// Whether mail addresses count without the claim `email_verified`.
+    /// Whether to trust a mail address even if the claim `email_verified` is missing.
     pub trust_email: bool,
-    /// Rules. A person gets the grants of all that match.
+    /// Rules that map claims to rights. A person gets the grants of all matching rules.
     pub rules: Vec<SignOnRule>,
-    /// Grows by one with each change.
+    /// Version number of this record. It grows by one with each change.
     pub generation: u64,
 }
 
-/// A grant for the people who have some claims.
+/// A rule that grants a role to every person who has the given claims.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SignOnRule {
     /// Claims that must all match exactly.
     pub claims: BTreeMap<String, String>,
-    /// Grant.
+    /// The role, namespaces and tasks that a matching person gets.
     pub grant: Grant,
 }
 
@@ -42,15 +43,15 @@ pub struct SignOnRule {
 pub struct Person {
     /// Name of the provider.
     pub provider: String,
-    /// The provider's id of the person.
+    /// The id by which the provider identifies the person.
     pub subject: String,
     /// The claims that matched a rule.
     pub claims: Claims,
 }
 
 impl Provider {
-    /// Namespace of the client secrets, which have the names of their providers. No task and no call can name it, because it is not a valid
-    /// name. As secrets, they take part in the rotation of the cluster key.
+    /// Internal namespace that stores each provider's client secret under the provider's name. The leading space makes it an invalid name,
+    /// so no task or call can refer to it. Like all secrets, the client secrets are re-encrypted when the cluster key is rotated.
     pub const SECRET_NAMESPACE: &str = " sign-on";
 
     /// Returns the rules that match a person's claims.
@@ -60,7 +61,7 @@ impl Provider {
         self.rules.iter().filter(move |rule| rule.claims.iter().all(has))
     }
 
-    /// Whether both are the same client of the same issuer, so that a secret or a sign-on of one is valid for the other.
+    /// Whether both providers have the same issuer and client id. If so, the same client secret and sign-ons are valid for both.
     pub fn is_same_client(&self, other: &Provider) -> bool {
         (&self.issuer, &self.client_id) == (&other.issuer, &other.client_id)
     }
@@ -68,9 +69,9 @@ impl Provider {
     /// Checks the record and its name.
     ///
     /// # Errors
-    /// Names the field, and what would be accepted.
+    /// Fails if a field is invalid. The error names the field and says what would be accepted.
     pub fn check(&self, name: &str) -> Result<(), Rejection> {
-        // The name becomes part of a URL.
+        // Allow only URL-safe characters, because the name becomes part of a URL.
         if !(1..=32).contains(&name.len()) || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)) {
             return Err(Rejection::invalid("name", "expected 1 to 32 letters, digits, - or _, for example company"));
         }
@@ -87,7 +88,7 @@ impl Provider {
 impl SignOnRule {
     fn check(&self) -> Result<(), Rejection> {
         let most = limits::RULE_CLAIMS_MAX;
-        // Without a claim, everyone with an account at the provider would get in.
+        // Require at least one claim, because a rule without claims would match everyone who has an account at the provider.
         if !(1..=most).contains(&self.claims.len()) {
             return Err(Rejection::invalid("claims", format!("expected 1 to {most}, for example groups=ops")));
         }

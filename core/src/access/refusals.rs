@@ -7,14 +7,14 @@ use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Refused calls of one kind from one caller, within a minute.
+/// Number of rejected calls within one minute, for one caller and one kind of call.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Refusal {
     /// Caller; absent if the call was not authenticated.
     pub principal: Option<Principal>,
-    /// Address of the last call.
+    /// IP address from which the last rejected call came.
     pub address: Option<IpAddr>,
-    /// Call.
+    /// The kind of call that was rejected.
     pub call: Call,
     /// Number of calls.
     pub times: u64,
@@ -25,7 +25,8 @@ pub struct Refusal {
 pub struct RefusalCounter(pub(crate) BTreeMap<(Option<Principal>, Call), Refusal>);
 
 impl RefusalCounter {
-    /// Counts a refused call. Beyond the maximum of callers, further ones are counted as unauthenticated.
+    /// Counts a rejected call. If this would need a new entry but the map is full, the call is counted as if it came from an
+    /// unauthenticated caller.
     pub fn record(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
         let is_full =
             self.0.len() >= limits::REFUSAL_RECORDS_PER_MINUTE_MAX && !self.0.contains_key(&(principal, call));

@@ -6,26 +6,26 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// The role of a token. Each of viewer, runner, submitter, operator and admin includes the ones before it.
-/// The numbers are part of the disk format.
+/// The role of a token. Five roles form a hierarchy, in which a higher role includes all lower roles: viewer, runner, submitter, operator,
+/// admin. The order of the variants is part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {
-    /// Reads tasks and runs, without the values of environments, headers, inputs and payloads, and without secret addresses.
+    /// Can read tasks and runs. Environment values, header values, inputs, payloads and secret URLs are hidden from this role.
     Viewer,
-    /// Also creates and changes tasks.
+    /// Has the rights of `Runner`, and can also create and change tasks.
     Submitter,
-    /// Also manages secrets, history, workers and the scheduler.
+    /// Has the rights of `Submitter`, and can also manage secrets, history, workers and the scheduler.
     Operator,
-    /// Everything. Always with access to all namespaces.
+    /// Can do everything, and always has access to all namespaces.
     Admin,
-    /// Connects as a worker, and nothing else.
+    /// May connect as a worker, but may do nothing else.
     Worker,
-    /// Joins the cluster as a node, and nothing else.
+    /// Allows joining the cluster as a node, and nothing else.
     Node,
-    /// A viewer that also starts, retries and cancels runs, and reads their parameters.
+    /// Has the rights of a viewer, and may also start, retry and cancel runs, and read their parameters.
     Runner,
-    /// An application: a submitter that also connects as a worker of named queues.
+    /// The role for applications. It has the rights of `Submitter`, and can also connect as a worker that serves named queues.
     App,
 }
 
@@ -39,12 +39,13 @@ impl Role {
         self.into()
     }
 
-    /// Whether the role is meant for workers. Their tokens can limit names, queues and labels, and by default do not expire.
+    /// Whether the role is meant for workers. A token with such a role can be limited to certain worker names, queues and labels, and by
+    /// default it does not expire.
     pub fn is_for_workers(self) -> bool {
         matches!(self, Role::Worker | Role::App)
     }
 
-    /// Whether the role has all rights of another.
+    /// Whether this role has all the rights that `other` has.
     pub fn includes(self, other: Role) -> bool {
         match self {
             Role::Admin => true,
@@ -80,9 +81,9 @@ impl FromStr for Role {
 pub struct Grant {
     /// Role.
     pub role: Role,
-    /// Namespaces.
+    /// Namespaces in which the role applies.
     pub namespaces: AllowList,
-    /// Names of tasks in these namespaces, for a runner.
+    /// Names of the tasks to which the role applies. Only the role `runner` can be limited to certain tasks.
     pub tasks: AllowList,
 }
 
@@ -105,18 +106,19 @@ impl From<Grant> for Rights {
 pub struct Rights {
     /// Role.
     pub role: Role,
-    /// Namespaces.
+    /// Namespaces in which the role applies.
     pub namespaces: AllowList,
-    /// Names of tasks in these namespaces, for a runner.
+    /// Names of the tasks to which the role applies. Only the role `runner` can be limited to certain tasks.
     pub tasks: AllowList,
-    /// Prefixes of worker names, for a worker.
+    /// A worker that uses this token must have a name that starts with one of these prefixes.
     pub workers: AllowList,
-    /// Queues, for a worker.
+    /// Queues that a worker with this token may serve.
     pub queues: AllowList,
-    /// Labels, for a worker: `gpu` allows the label with every value, `zone=eu` only with this one.
+    /// Labels that a worker with this token may have. The entry `gpu` allows that label with any value, and `zone=eu` allows only the value
+    /// `eu`.
     pub labels: AllowList,
-    /// Further grants of a person to whom several rules apply. None of them is for all namespaces: such a grant is stored in the fields
-    /// above.
+    /// Additional grants, for a person who matches several sign-on rules. A grant for all namespaces is never in this list, because it is
+    /// stored in `role` and `namespaces` instead.
     pub more: Vec<Grant>,
 }
 
@@ -134,7 +136,8 @@ impl Rights {
         }
     }
 
-    /// Returns the rights of these grants together, unless there are none. Each role stays within its own namespaces and tasks.
+    /// Combines several grants into one set of rights. Each role still applies only to the namespaces and tasks of its own grant. Returns
+    /// `None` if `grants` is empty.
     pub fn from_grants(grants: impl IntoIterator<Item = Grant>) -> Option<Self> {
         let mut kept: Vec<Grant> = Vec::new();
         for grant in grants {
@@ -155,7 +158,7 @@ impl Rights {
         [(self.role, &self.namespaces, &self.tasks)].into_iter().chain(more)
     }
 
-    /// Whether a grant is for a namespace, or for some of its tasks.
+    /// Whether any grant covers the namespace, or at least some of its tasks.
     pub(crate) fn reaches(&self, namespace: &str) -> bool {
         self.grants().any(|(_, namespaces, _)| namespaces.allows(namespace))
     }
@@ -166,7 +169,7 @@ impl Rights {
         lists.map_or(AllowList::ANY, |lists| AllowList::from_names(lists.into_iter().flatten()))
     }
 
-    /// Whether a grant includes a role for the task with a name; without a name, for the whole namespace.
+    /// Whether any grant gives the role `needed` for the task `name`. If `name` is `None`, the grant must cover the whole namespace.
     pub fn has_role(&self, needed: Role, namespace: &str, name: Option<&str>) -> bool {
         self.grants().any(|(role, namespaces, tasks)| {
             role.includes(needed)
@@ -175,7 +178,8 @@ impl Rights {
         })
     }
 
-    /// Whether the holder may read the values and addresses of a namespace that are hidden from a viewer.
+    /// Whether the token's holder may read the sensitive values in a namespace, such as payloads and secret URLs. These values are hidden
+    /// from viewers.
     pub fn can_read_sensitive_values(&self, namespace: &str) -> bool {
         self.has_role(Role::Submitter, namespace, None)
     }
@@ -183,7 +187,7 @@ impl Rights {
     /// Checks the rights of a new token.
     pub(super) fn check(&self) -> Result<(), Rejection> {
         let role = self.role;
-        // An admin can create tokens, and so could not be kept to some namespaces.
+        // These roles cannot be limited to some namespaces. An admin could bypass such a limit by creating a new token.
         if matches!(role, Role::Admin | Role::Node) && !self.namespaces.is_any() {
             return Err(Rejection::invalid(
                 "namespaces",
@@ -203,7 +207,8 @@ impl Rights {
             let problem = format!("only the role runner can be limited to tasks, and this is the role {role}");
             return Err(Rejection::invalid("tasks", problem));
         }
-        // This rule ensures that access to all namespaces always means access to all tasks.
+        // Rights that are limited to certain tasks must also be limited to certain namespaces. That way, access to all namespaces always
+        // implies access to all tasks.
         if !self.tasks.is_any() && self.namespaces.is_any() {
             return Err(Rejection::invalid("tasks", "are names within namespaces; give these, too"));
         }

@@ -1,5 +1,5 @@
-//! Records of secrets. Their values are encrypted before they are proposed; only the leader can decrypt them, for the worker that has the
-//! attempt.
+//! The records in which secrets are stored. A value is encrypted before it enters the Raft log. Only the leader decrypts it, in order to
+//! send it to the worker that runs the attempt.
 
 use super::AllowList;
 use crate::time::Timestamp;
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 pub struct EncryptedValue {
     /// Epoch of the cluster key from which the encryption key is derived, see [`super::ClusterKeyRecord`].
     pub epoch: u32,
-    /// Random, so that no two values have the same encryption key.
+    /// Random salt for key derivation, so that no two values have the same encryption key.
     pub salt: [u8; 16],
-    /// AES-256-GCM.
+    /// The value, encrypted with AES-256-GCM.
     #[serde(with = "serde_bytes")]
     pub ciphertext: Vec<u8>,
 }
@@ -20,14 +20,14 @@ pub struct EncryptedValue {
 /// The record of a secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Secret {
-    /// Grows by one with each new value. It is part of the encryption key.
+    /// Version number, which grows by one with each new value. It is also an input for deriving the encryption key.
     pub version: u64,
     /// Value.
     pub value: EncryptedValue,
-    /// Hosts to which http tasks may send it.
+    /// Hosts to which HTTP tasks may send this secret.
     pub hosts: AllowList,
     /// Time of the last change.
     pub changed_at: Timestamp,
-    /// Name of the caller that changed it last.
+    /// Name of the caller that last changed this secret.
     pub by: String,
 }

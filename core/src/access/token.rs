@@ -10,51 +10,54 @@ use serde::{Deserialize, Serialize};
 /// A token to create.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewToken {
-    /// Name of its user. Several tokens can have the same name.
+    /// Name of the token's user. Several tokens can have the same name.
     pub name: String,
-    /// SHA-256 of its secret.
+    /// SHA-256 of the token's secret.
     pub hash: [u8; 32],
     /// Rights.
     pub rights: Rights,
-    /// Set for a one-time token, which can only be exchanged for another token or for membership.
+    /// Set for a one-time token, which can only be exchanged for another token or for a node's membership in the cluster.
     pub exchange: Option<TokenExchangeTerms>,
-    /// Lifetime in milliseconds by the time of the state; without it, the token never expires.
+    /// Lifetime in milliseconds, measured by the state machine's clock. If this is `None`, the token never expires.
     pub lifetime_ms: Option<u64>,
-    /// Calls per second that the leader accepts.
+    /// Maximum number of calls per second that the leader accepts with this token.
     pub calls_per_second_max: Option<u32>,
 }
 
-/// Terms of a token that only serves to get something else: another token (`Login`), or membership (`Enter`).
+/// Settings for a token that can only be exchanged. A user exchanges it for a personal token (`Login`), and a node exchanges it for cluster
+/// membership (`Enter`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TokenExchangeTerms {
-    /// How often it can still be used.
+    /// Number of times that the token can still be exchanged.
     pub uses_left: u32,
-    /// Lifetime of the token that a user gets, in milliseconds; without it, that token never expires.
+    /// Lifetime of the personal token that a user gets in exchange for the one-time token, in milliseconds. If this is `None`, the personal
+    /// token never expires.
     pub lifetime_ms: Option<u64>,
 }
 
 /// The record of an access token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessToken {
-    /// Name of its user. Several tokens can have the same name.
+    /// Name of the token's user. Several tokens can have the same name.
     pub name: String,
-    /// SHA-256 of its secret. Compare it in constant time.
+    /// SHA-256 of the token's secret. Compare this hash in constant time.
     pub hash: [u8; 32],
     /// Rights.
     pub rights: Rights,
-    /// Set for a one-time token, which can only be exchanged for another token or for membership.
+    /// Set only for a one-time token. The only use of such a token is to exchange it, either for another token or for a node's membership
+    /// in the cluster.
     pub exchange: Option<TokenExchangeTerms>,
-    /// Expiry, by the time of the state.
+    /// Time at which the token expires, by the state machine's clock.
     pub expires_at: Option<Timestamp>,
-    /// Calls per second that the leader accepts.
+    /// Maximum number of calls per second that the leader accepts with this token.
     pub calls_per_second_max: Option<u32>,
     /// Time of creation.
     pub created_at: Timestamp,
-    /// Name of the caller that created it.
+    /// Name of the caller that created the token.
     pub by: String,
-    /// Day of its last use; may be a day behind.
+    /// The day on which the token was last used. The value may lag by a day.
     pub last_used: Option<Timestamp>,
-    /// The person who got it by a sign-on.
+    /// The person who signed on, if the token was issued through single sign-on.
     pub person: Option<Person>,
 }
 
@@ -87,7 +90,7 @@ impl NewToken {
         Ok(())
     }
 
-    /// Returns the record of the token.
+    /// Builds the record to store for this new token.
     pub(crate) fn issue(&self, now: Timestamp, by: &str) -> AccessToken {
         AccessToken {
             name: self.name.clone(),
@@ -110,7 +113,7 @@ impl AccessToken {
         self.expires_at.is_some_and(|at| at <= now)
     }
 
-    /// Returns the token that its user gets for this one.
+    /// Returns the personal token that a user gets in exchange for this one-time token.
     pub(crate) fn to_personal_token(&self, lifetime_ms: Option<u64>, hash: [u8; 32], now: Timestamp) -> AccessToken {
         AccessToken {
             hash,

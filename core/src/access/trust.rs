@@ -4,18 +4,18 @@ use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The cluster keys that are valid. The newest one signs and encrypts; clients may still know an older one.
+/// The valid cluster keys. The newest key signs and encrypts, but clients may still know only an older key.
 ///
-/// A rotation is in progress while a member has not stored the newest key, or a secret is encrypted with an older one. So a new leader sees
-/// what is left to do.
+/// A key rotation is unfinished as long as some member has not stored the newest key, or some secret is still encrypted with an older key.
+/// Both facts are in the replicated state, so a new leader can finish the rotation.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterKeyRecord {
-    /// Fingerprints by epoch. Empty until the first leader has named its key, whose epoch is 0.
+    /// Key fingerprints by epoch (the key's sequence number). The map is empty until the first leader records its key, which has epoch 0.
     pub keys: BTreeMap<u32, [u8; 16]>,
     /// Members that have stored the newest key.
     pub stored_by: BTreeSet<NodeId>,
-    /// Fingerprints of keys that were invalidated, the newest last. A node that was off meanwhile still has such a key, and must not add it
-    /// again.
+    /// Fingerprints of invalidated keys, oldest first. A node that was offline during the invalidation still has such a key, and this list
+    /// keeps it from adding the key again.
     pub invalid: Vec<[u8; 16]>,
 }
 

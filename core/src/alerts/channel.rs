@@ -1,7 +1,7 @@
 //! Channels: named receivers of notifications, for the whole cluster.
 //!
-//! The address of a channel is enough to post to it. So it is stored as a [secret](crate::access::Secret), and follows changes of the
-//! cluster key like all others.
+//! Anyone who knows a channel's URL can post to the channel. So the URL is stored as a [secret](crate::access::Secret), and like all
+//! secrets it is re-encrypted when the cluster key changes.
 
 use crate::error::StorageFault;
 use crate::limits::{CHANNELS_MAX, RECEIVERS_MAX};
@@ -11,9 +11,10 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
-/// Namespace of the secrets that hold addresses. It is not a valid name, so no task and no call on secrets reaches it.
+/// Internal namespace for the secrets that hold channel URLs. The leading space makes it an invalid name, so tasks and the calls that
+/// manage secrets cannot access it.
 pub const ADDRESS_NAMESPACE: &str = " channels";
-/// The word for "no channel".
+/// The keyword that users write in place of a channel name to mean "no channel".
 pub const NO_CHANNEL: &str = "none";
 const NAME_BYTES_MAX: usize = 64;
 
@@ -27,15 +28,15 @@ pub enum Format {
     Slack,
     /// A webhook of Discord.
     Discord,
-    /// A workflow of Microsoft Teams.
+    /// A Microsoft Teams workflow.
     Teams,
-    /// A topic of ntfy.
+    /// A topic on an ntfy push notification server.
     Ntfy,
     /// The Events API v2 of PagerDuty.
     PagerDuty,
     /// The API v2 of Prometheus Alertmanager.
     Alertmanager,
-    /// A mail through the relay of the leader's node.
+    /// A mail, sent through the mail relay that is configured on the leader.
     Mail,
 }
 
@@ -52,12 +53,12 @@ impl Format {
         Self::Mail,
     ];
 
-    /// Returns the word used by API and command line.
+    /// Returns the format's name in the API and on the command line.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 
-    /// Whether the receiver keeps incidents, which open and close. It has no use for the end of a run.
+    /// Whether the receiver tracks incidents that open and close. Such a receiver has no use for a notification that a run has ended.
     pub fn tracks_incidents(self) -> bool {
         matches!(self, Self::PagerDuty | Self::Alertmanager)
     }
@@ -90,24 +91,24 @@ impl Channel {
     /// Reads a channel.
     ///
     /// # Errors
-    /// The tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn read(view: &impl View, name: &str) -> Result<Option<Self>, StorageFault> {
         read_record(view, &Key::Channel(name))
     }
 
-    /// Reads all channels, by name.
+    /// Reads all channels, sorted by name.
     ///
     /// # Errors
-    /// The tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn read_all(view: &impl View) -> Result<Vec<Self>, StorageFault> {
         keys::Channel::prefix().values(view, CHANNELS_MAX)
     }
 }
 
-/// Checks the name of a channel. It cannot be mistaken for an address, or for a list.
+/// Checks the name of a channel. The allowed characters ensure that a name cannot be mistaken for a URL or a list.
 ///
 /// # Errors
-/// Says what is accepted.
+/// Fails if the name is invalid. The error says which names are accepted.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) && name != NO_CHANNEL {

@@ -1,7 +1,7 @@
 //! Notifications that wait to be sent.
 //!
 //! A command that causes a notification stores it in the same step, so it is not lost when the leader changes. The leader sends it, and
-//! deletes it when the receiver has accepted it. After a change of the leader it can be sent again, with the same id.
+//! deletes it when the receiver has accepted it. A new leader may send the same notification again, with the same id.
 
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::Report;
@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 pub struct Notification {
     /// Receiver.
     pub to: NotifyTarget,
-    /// Namespace whose rules say where it may be sent; empty for alarms of the cluster.
+    /// The namespace whose rules restrict where this notification may be sent. It is empty for alarms about the cluster itself.
     pub namespace: String,
-    /// When it was caused.
+    /// Time of the event that caused this notification.
     pub at: Timestamp,
     /// Cause.
     pub event: Event,
@@ -33,9 +33,9 @@ pub enum Event {
     Problem {
         /// Problem.
         id: ProblemId,
-        /// When it opened.
+        /// Time at which the problem opened.
         since: Timestamp,
-        /// Stage of its life.
+        /// Whether the problem has just opened, is still open, or has closed.
         stage: Stage,
     },
     /// A run has ended.
@@ -53,20 +53,20 @@ pub enum Event {
     },
 }
 
-/// The stages of a problem that its receivers hear of.
+/// The stages of a problem at which its receivers are notified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Stage {
-    /// It is new to the receiver.
+    /// The receiver is notified of the problem for the first time.
     Opened,
-    /// It has been open for another day.
+    /// A daily reminder that the problem is still open.
     Reminder,
-    /// It is over.
+    /// The problem has closed.
     Closed,
 }
 
 impl Stage {
-    /// Returns the word used by webhooks.
+    /// Returns the stage's name, as it appears in webhook messages.
     pub fn as_str(self) -> &'static str {
         self.into()
     }

@@ -1,8 +1,9 @@
-//! Problems: the one list of what needs attention. Front ends, metrics and [channels](crate::alerts::channel) all show it.
+//! Problems are the single list of everything that needs attention. Front ends, metrics and [channels](crate::alerts::channel) all show
+//! this list.
 //!
-//! `apply` opens and closes the problems that follow from the end of a run or a missed occurrence, in the same step. The leader looks for
-//! those that depend on time or on connections, and proposes them. A receiver hears of a problem when it opens, each day, and when it
-//! closes.
+//! When a run ends or an occurrence is missed, `apply` opens or closes the resulting problem in the same step. Other problems depend on
+//! time or on connections, so the leader detects and proposes them. Receivers are notified when a problem opens, once a day while it stays
+//! open, and when it closes.
 
 use crate::access::NamespaceRules;
 use crate::alerts::channel::Channel;
@@ -21,12 +22,12 @@ use std::fmt;
 const HOUR_MS: i64 = 3_600_000;
 /// Time between two messages about a problem that stays open.
 const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
-/// The problem of a queue is also repeated whenever its failures have doubled, from this number on and at most this often. Otherwise a
-/// trickle of failures would hide a flood.
+/// Once a queue's problem has this many failures, it is announced again each time the count doubles, but at most once per
+/// `GROWTH_INTERVAL_MS_MIN`. Otherwise a problem opened by a few failures would hide a later mass failure.
 const GROWTH_REPORTS_MIN: u64 = 16;
 const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 
-/// The kinds of problems, worst first. The numbers are part of the disk format.
+/// The kinds of problems, worst first. The discriminants are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
@@ -37,13 +38,13 @@ pub enum ProblemKind {
     Undelivered,
     /// The runs of a task fail or are lost.
     Failing,
-    /// No connected worker can take a run, or a queue stands still.
+    /// No connected worker can take a run, or a queue makes no progress.
     Waiting,
     /// Occurrences of a task were missed.
     Missed,
     /// A run takes much longer than usual.
     Slow,
-    /// Tasks of a queue that run once have failed.
+    /// One-shot tasks in a queue have failed.
     Queue,
 }
 
@@ -51,21 +52,22 @@ impl ProblemKind {
     /// All kinds.
     pub const ALL: [Self; 7] =
         [Self::Cluster, Self::Undelivered, Self::Failing, Self::Waiting, Self::Missed, Self::Slow, Self::Queue];
-    /// The kinds that the leader observes. They close only when their cause ends, so they cannot be dismissed.
+    /// The kinds of problems that the leader detects by monitoring. Users cannot dismiss such a problem. It closes only when its cause is
+    /// gone.
     pub const OBSERVED: [Self; 3] = [Self::Cluster, Self::Waiting, Self::Slow];
 
-    /// Returns the word used by API, command line, metrics and messages.
+    /// Returns the kind's name, as used in the API, the command line, metrics and messages.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 }
 
-/// The identity of a problem. It is written `KIND:SUBJECT`, within its namespace.
+/// Identifies a problem. Within a namespace, the id is written as `KIND:SUBJECT`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ProblemId {
     /// Kind.
     pub kind: ProblemKind,
-    /// Namespace; empty for alarms and channels.
+    /// The problem's namespace. It is empty for cluster alarms and for problems with channels.
     pub namespace: String,
     /// Task id, queue, receiver, or the name of an alarm such as `behind:n3`.
     pub subject: String,
@@ -84,7 +86,8 @@ impl ProblemId {
         (!subject.contains(char::is_control)).then(|| Self::new(kind, namespace, subject))
     }
 
-    /// Returns the id for a task. The tasks of a [`TaskStatus::shared_queue`] have one in common, as far as their receivers are the same.
+    /// Returns the id of a task's problem. Tasks that have the same [`TaskStatus::shared_queue`] and the same receivers share one problem
+    /// id.
     pub fn for_task(kind: ProblemKind, task: TaskId, status: &TaskStatus) -> Self {
         let Some(queue) = status.shared_queue() else {
             return Self::new(kind, &status.namespace, task);
@@ -96,11 +99,11 @@ impl ProblemId {
         Self::new(kind, &status.namespace, subject)
     }
 
-    /// Returns the id for a receiver that does not accept the notifications of a namespace.
+    /// Returns the id of the problem that opens if notifications from `namespace` cannot be delivered to `to`.
     pub fn for_receiver(namespace: &str, to: &NotifyTarget) -> Self {
         match to {
             NotifyTarget::Channel(name) => Self::new(ProblemKind::Undelivered, "", name),
-            // The address is a secret.
+            // Use a hash as the subject, because the address itself is secret.
             NotifyTarget::Address(address) => {
                 let subject = format!("{:016x}", stable_hash(address.as_bytes()));
                 Self::new(ProblemKind::Undelivered, namespace, subject)
@@ -121,8 +124,8 @@ impl fmt::Display for ProblemId {
 }
 
 impl TaskStatus {
-    /// Returns the queue whose problem the task shares: an application submits thousands of tasks that run once, and they fail together.
-    /// Tasks without a queue that run once and have no name share the empty one.
+    /// Returns the queue under which this task's problems are grouped, if any. One-shot tasks are grouped, because an application submits
+    /// thousands of them and they tend to fail together. Unnamed one-shot tasks without a queue are grouped under the empty string.
     pub fn shared_queue(&self) -> Option<&str> {
         let queue = self.queue.as_deref().filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
         queue.or((!self.is_named).then_some("")).filter(|_| self.kind == ScheduleKind::OneShot)
@@ -136,30 +139,30 @@ pub struct Problem {
     pub id: ProblemId,
     /// Newest report.
     pub report: Report,
-    /// Number of reports since it opened.
+    /// Number of reports since the problem opened.
     pub reports: u64,
-    /// When it opened.
+    /// Time at which the problem opened.
     pub since: Timestamp,
     /// Time of the newest report.
     pub reported_at: Timestamp,
     /// Receivers that were told of the problem, and will be told when it closes.
     pub receivers: Vec<NotifyTarget>,
-    /// When the problem was last sent to a receiver.
+    /// Time at which a receiver was last notified of the problem.
     pub announced_at: Timestamp,
 }
 
-/// The messages that are due about an open problem.
+/// The notifications that must now be sent about an open problem.
 pub(crate) struct Announcement {
-    /// All present receivers.
+    /// All current receivers of the problem.
     pub(crate) receivers: Vec<NotifyTarget>,
-    /// Receivers that do not know the problem, or have a new address.
+    /// Receivers that have not been notified of the problem yet, or whose address has changed since.
     pub(crate) new: Vec<NotifyTarget>,
-    /// Whether the others get a reminder.
+    /// Whether the receivers that are not in `new` get a reminder.
     pub(crate) is_reminder: bool,
 }
 
 impl Problem {
-    /// Returns a problem that no receiver has got yet.
+    /// Creates a problem that has not been announced to any receiver yet.
     pub fn new(id: ProblemId, report: Report, since: Timestamp) -> Self {
         Self { id, report, reports: 1, since, reported_at: since, receivers: Vec::new(), announced_at: since }
     }
@@ -167,21 +170,22 @@ impl Problem {
     /// Reads an open problem.
     ///
     /// # Errors
-    /// The tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn read(view: &impl View, id: &ProblemId) -> Result<Option<Self>, StorageFault> {
         read_record(view, &id.key())
     }
 
-    /// Reads the first problems in a range of keys.
+    /// Reads up to `limit` problems from a key range.
     ///
     /// # Errors
-    /// The tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn scan(view: &impl View, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> Result<Vec<Self>, StorageFault> {
         let pairs = view.scan(Table::Notices, &from, &to, limit)?;
         pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, value)).collect()
     }
 
-    /// Reads the first problems that the failures of a queue have opened ([`ProblemId::for_task`]).
+    /// Reads the problems that were opened for a queue's failed tasks ([`ProblemId::for_task`]). Returns no more problems than fit into one
+    /// command.
     pub(crate) fn of_queue(view: &impl View, namespace: &str, queue: &str) -> Result<Vec<Self>, StorageFault> {
         let key = |end| ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-{end}")).key().encode();
         let mut found = Self::scan(view, (key("0"), key("g")), crate::limits::ITEMS_PER_COMMAND_MAX)?;
@@ -189,16 +193,18 @@ impl Problem {
         Ok(found)
     }
 
-    /// Whether a review would close the problem, or send a message about it.
+    /// Whether the leader should propose a review of this problem. It should if the problem is ready to close, if a notification is due, or
+    /// if the receivers have changed.
     ///
     /// # Errors
-    /// The tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn needs_review(&self, view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
         let due = self.due_announcement(view, now)?;
         Ok(self.is_quiet(now) || due.is_reminder || !due.new.is_empty() || due.receivers != self.receivers)
     }
 
-    /// Returns how long the problem stays open without a report, if no success can be expected to close it.
+    /// Returns how long the problem must go without a new report before it closes automatically. Most problems are expected to be closed by
+    /// a later success instead, and return `None`.
     pub(crate) fn quiet_ms(&self) -> Option<i64> {
         match self.id.kind {
             ProblemKind::Queue => Some(HOUR_MS),
@@ -207,13 +213,13 @@ impl Problem {
         }
     }
 
-    /// Whether the problem has had no report for long enough to close. The difference is absolute, because the clock may have been set
-    /// back.
+    /// Whether the problem's last report is so old that the problem can be closed. This uses the absolute time difference, because the
+    /// clock may have been set back.
     pub(crate) fn is_quiet(&self, now: Timestamp) -> bool {
         self.quiet_ms().is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
     }
 
-    /// Whether the newest report has made the problem of a queue worth another message.
+    /// Whether a queue's failure count has just doubled, so that its problem should be announced again.
     pub(crate) fn has_doubled(&self) -> bool {
         self.id.kind == ProblemKind::Queue
             && self.reports >= GROWTH_REPORTS_MIN
@@ -246,13 +252,13 @@ impl Problem {
     }
 }
 
-/// Returns the receivers of the problems of a task with these rules.
+/// Returns the receivers for a task's problems, given the task's notification rules.
 ///
-/// The task's channels replace the default ones, unless they were deleted. Its addresses do not: an imported `MAILTO` must not keep the
-/// task out of the chat.
+/// If the rules name a channel that still exists, the default channels are not used. Direct addresses do not replace the default channels,
+/// so that a `MAILTO` imported from a crontab does not turn off the task's chat alerts.
 ///
 /// # Errors
-/// The tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn find_receivers(
     view: &impl View,
     namespace: &str,
@@ -272,7 +278,8 @@ pub fn find_receivers(
     Ok(receivers)
 }
 
-/// Returns the channels for tasks that name none: those of their namespace, or else of the cluster. Alarms have an empty namespace.
+/// Returns the namespace's default channels, or the cluster's default channels if the namespace sets no channel. For cluster alarms,
+/// `namespace` is empty.
 fn default_channels(view: &impl View, namespace: &str) -> Result<Vec<String>, StorageFault> {
     let mut names = match namespace {
         "" => Vec::new(),

@@ -1,7 +1,7 @@
 //! Reports: the content of a [problem](crate::alerts::problem) or a [notification](crate::alerts::notice).
 //!
-//! A report copies what it needs from its task and run, because retention may delete those before anyone reads it. Like a
-//! [reason](crate::run::reason), it holds values, which [`crate::explain::wording`] turns into English.
+//! A report copies what it needs from its task and run, because retention may delete the task or run before anyone reads the report. Like a
+//! [reason](crate::run::reason), a report holds structured values, which [`crate::explain::wording`] turns into English.
 
 use crate::error::StorageFault;
 use crate::history::ledger::MissedRange;
@@ -13,13 +13,14 @@ use crate::task::Task;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of the output in a report: enough for the end of a stack trace, and half of what the strictest chat accepts.
+/// Maximum size of the output in a report. It is enough for the end of a stack trace, and it is half the message limit of the strictest
+/// chat service.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 1000;
 
-/// What has happened, and to whom.
+/// Describes an incident, and the task, run, queue or receiver that it concerns.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// What has happened.
+    /// The event that is reported.
     pub incident: Incident,
     /// Task.
     pub task: Option<TaskId>,
@@ -29,42 +30,44 @@ pub struct Report {
     pub name: Option<String>,
     /// The task's [`job_title`](crate::task::TaskSpec::job_title).
     pub job_title: Option<String>,
-    /// The [shared queue](crate::task::TaskStatus::shared_queue) that the report is about. The task is then only an example.
+    /// The [shared queue](crate::task::TaskStatus::shared_queue) that the report is about. If this is set, `task` is just one of the
+    /// affected tasks.
     pub queue: Option<String>,
-    /// Number of failures in that queue, of which the incident is the newest; otherwise 0.
+    /// Number of failures in `queue`, or 0 if the report is not about a queue. `incident` describes only the newest failure.
     pub queue_failures: u64,
-    /// End of the run's output, or of a receiver's response.
+    /// The last bytes of the run's output, or of the response that a receiver sent.
     #[serde(with = "serde_bytes")]
     pub output: Vec<u8>,
-    /// Whether the report tells a receiver that the problem now goes to others.
+    /// Whether this report tells a former receiver that the problem is now sent to other receivers.
     pub is_rerouted: bool,
 }
 
-/// What a report tells. The variants from `Recovered` on close a problem. Their order is part of the disk format.
+/// The event that a report describes. `Recovered` and all later variants close a problem. The order of the variants is part of the disk
+/// format.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment of a variant describes its fields")]
 pub enum Incident {
-    /// Something that only the leader can see, in the leader's words. They arrive in the log, so all replicas store the same, and a new
-    /// kind of alarm needs no new format.
+    /// A condition that only the leader can detect. The leader writes the message and advice into the Raft log, so all replicas store the
+    /// same strings, and a new kind of alarm needs no change to the disk format.
     Observed { message: String, advice: String },
-    /// A queue stands still. The message is the leader's.
+    /// A queue makes no progress. The string is a message that the leader wrote.
     Stalled(String),
     /// A run has ended.
     RunEnded(RunSummary),
-    /// A run has failed or was lost, as the newest of `failures` in a row.
+    /// A run has failed or was lost. `failures` counts the consecutive failures, including this run.
     Failing { run: RunSummary, failures: u32, last_success: Option<Timestamp> },
-    /// Occurrences were missed. Only those of a recurring task can be backfilled.
+    /// Occurrences were missed. They can be backfilled only if the task is recurring.
     Missed { range: MissedRange, can_backfill: bool },
     /// The task has lost its upstream tasks.
     Orphaned(NoRunReason),
-    /// A run has finished after failures.
+    /// A run has succeeded after earlier runs failed.
     Recovered(RunSummary),
-    /// The task has a run again after missed occurrences.
+    /// The task got a new run after it had missed occurrences.
     #[default]
     RunsAgain,
     /// No run waits for a worker any more.
     Served,
-    /// No run takes too long any more.
+    /// The task no longer has a run that is taking too long.
     NoLongerSlow,
     /// The receiver accepts notifications again.
     Delivered,
@@ -76,20 +79,20 @@ pub enum Incident {
     QueueSettled { by: String, is_retried: bool },
     /// The task was dequeued or deleted.
     TaskRemoved,
-    /// The channel was set again.
+    /// The channel was reconfigured.
     ChannelSet,
     /// The channel was deleted.
     ChannelDeleted,
 }
 
-/// What a report keeps of a run that has ended or was lost.
+/// The details that a report stores about an ended or lost run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RunSummary {
     /// State of the run.
     pub state: RunState,
-    /// Why the run is in that state.
+    /// Why the run is in the reported state.
     pub reason: RunReason,
-    /// When the run reached that state.
+    /// Time at which the run reached `state`.
     pub at: Timestamp,
     /// Worker of the newest attempt.
     pub worker: Option<String>,
@@ -105,7 +108,7 @@ impl RunSummary {
 }
 
 impl Report {
-    /// Returns a report in the leader's words, about no task.
+    /// Creates a report from a message that the leader wrote. The report does not refer to a task.
     pub fn observed(message: impl Into<String>, advice: &str) -> Self {
         Self { incident: Incident::Observed { message: message.into(), advice: advice.into() }, ..Self::default() }
     }
@@ -113,7 +116,7 @@ impl Report {
     /// Returns a report about a task.
     ///
     /// # Errors
-    /// The tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn for_task(view: &impl View, id: TaskId, incident: Incident) -> Result<Self, StorageFault> {
         let task: Option<Task> = read_record(view, &Key::Task(id))?;
         let (job_title, name) = task.map(|task| (task.spec.job_title(), task.spec.name)).unwrap_or_default();
@@ -125,7 +128,7 @@ impl Report {
         Ok(Self { run: Some(run.id), ..Self::for_task(view, run.id.task, incident)? }.with_output(&run.output_tail))
     }
 
-    /// Adds as much of the end of an output as a report keeps.
+    /// Adds the end of `output` to the report, up to `OUTPUT_BYTES_MAX` bytes.
     #[must_use]
     pub fn with_output(self, output: &[u8]) -> Self {
         let output = output.trim_ascii_end();
@@ -140,7 +143,8 @@ impl Report {
         }
     }
 
-    /// Returns the report that closes the problem of this one. Without an `ending`, it repeats what was wrong, but not the advice.
+    /// Converts this report into the report that is sent when its problem closes. If `ending` is `None`, the result repeats the original
+    /// incident, without the advice.
     #[must_use]
     pub fn into_closing(self, ending: Option<Incident>) -> Self {
         let mut incident = ending.unwrap_or(self.incident);

@@ -1,4 +1,4 @@
-//! Writes the audit log. Changes of one caller in one entry share a line.
+//! Writes the audit log. Changes that one caller makes in the same Raft log entry share an audit line.
 
 use super::authorize::call_to_authorize;
 use super::ctx::ApplyContext;
@@ -12,11 +12,11 @@ use crate::time::Timestamp;
 use core::net::IpAddr;
 use std::collections::BTreeMap;
 
-/// The lines of an entry, which are written at its end.
+/// Audit lines collected while a log entry is applied. They are written after the entry's last command.
 #[derive(Default)]
 pub(crate) struct PendingAuditLines(BTreeMap<AuditLineKey, PendingAuditLine>);
 
-/// Fields that the calls of one line have in common.
+/// Groups calls into audit lines. Calls share a line if all of these fields are equal.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct AuditLineKey {
     log: AuditLogPart,
@@ -35,7 +35,7 @@ struct PendingAuditLine {
 }
 
 impl PendingAuditLines {
-    /// Adds a backup, which a node has reported.
+    /// Adds an audit line for a backup that a node has made.
     pub(crate) fn add_backup(&mut self, principal: Principal, name: &str, address: Option<IpAddr>, content: &str) {
         let shared = AuditLineKey {
             log: AuditLogPart::for_call(Call::Backup),
@@ -49,7 +49,7 @@ impl PendingAuditLines {
         line.objects.push(content.to_owned());
     }
 
-    /// Adds refused calls, which the leader has counted.
+    /// Adds an audit line for rejected calls that the leader has counted.
     pub(crate) fn add_refused(&mut self, refusal: &Refusal, name: String) {
         let shared = AuditLineKey {
             log: AuditLogPart::Tasks,
@@ -87,7 +87,8 @@ pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigi
     line.objects.push(object);
 }
 
-/// Returns what a command has changed; `None` for reports of workers and for bookkeeping.
+/// Describes the object that a command has changed, such as `task 42`. Returns `None` for worker reports and internal bookkeeping, which
+/// are not audited.
 fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
     Some(match (command, reply) {
         (_, Reply::Task { unchanged: true, .. }) => return None,
@@ -101,7 +102,7 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
             Command::DrainWorker { worker, .. } | Command::UndrainWorker { worker } | Command::ForgetWorker { worker },
             _,
         ) => format!("worker {worker}"),
-        // A worker that reconnects continues its session.
+        // Audit only new sessions. A worker that reconnects continues its old session, and gets no new audit line.
         (Command::SessionOpen { worker, .. }, Reply::Session { id, opened_at_position, .. })
             if id.0 == *opened_at_position =>
         {
@@ -120,7 +121,7 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
 }
 
 impl ApplyContext<'_> {
-    /// Writes the lines of the entry, and deletes the oldest ones beyond the limit.
+    /// Writes the audit lines for the current log entry. If the audit log then exceeds its size limit, this deletes the oldest lines.
     pub(crate) fn write_audit(&mut self) {
         for (shared, line) in std::mem::take(&mut self.lines).0 {
             let mut head = self.meta.audit[shared.log as usize];
@@ -146,10 +147,10 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Deletes lines that are too old, in bounded steps. Returns their number.
+    /// Deletes a limited batch of expired audit lines. Returns how many lines it deleted.
     ///
-    /// The first lines of a cluster have no time, because no majority has confirmed one yet. They are deleted together with the first line
-    /// that has one.
+    /// A new cluster's earliest lines have no timestamp, because they were written before a majority had confirmed the time. They are
+    /// deleted together with the first line that has a timestamp.
     pub(crate) fn prune_audit_log(&mut self) -> Result<u64, StorageFault> {
         let mut count = 0;
         for log in AuditLogPart::ALL {

@@ -1,7 +1,8 @@
-//! Decides whether a caller may have its command carried out.
+//! Checks that a caller is authorized to issue its command.
 //!
-//! Nodes check calls before they propose them, to answer early. The binding decision is made here, at the command's place in the log: once
-//! a revocation is applied, no command under that token has an effect, whichever node has proposed or forwarded it.
+//! Nodes also check calls before proposing them, but only to reject them early. The authoritative check happens here, at the command's
+//! position in the log. So once a token's revocation is applied, no command with that token takes effect, whichever node proposed or
+//! forwarded it.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{Access, Principal, denied_error};
@@ -12,7 +13,7 @@ use crate::error::Rejection;
 use crate::workers::session::NODE_QUEUE;
 use std::rc::Rc;
 
-/// Rejects a command that its caller may not ask for, and makes the caller the current one.
+/// Rejects a command if its caller is not authorized. Also stores the caller in `ctx`, for the command's handler.
 pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
     let mut access = ctx.load_access(item.principal)?;
     if !access.rights.more.is_empty() {
@@ -21,7 +22,7 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
     if item.command.call() == Call::Connect {
-        // A worker's report can create further runs. The worker must not be recorded as their creator.
+        // Clear the caller's name, because a worker's report can create further runs, and the worker must not be recorded as their creator.
         ctx.by.clear();
     }
     ctx.caller = access.clone();
@@ -55,7 +56,7 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
             }
             _ => {}
         },
-        // The context hides tasks and runs of other namespaces.
+        // Other commands need no namespace check here, because `ApplyContext` hides tasks and runs outside the caller's namespaces.
         _ => {}
     }
     if access.rights.grants().any(|(_, _, tasks)| !tasks.is_any()) {
@@ -67,8 +68,8 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
     Ok(())
 }
 
-/// Answers a command for a task to which the caller has no access as if the task did not exist. The context cannot do this: the end of a
-/// run also changes its downstream tasks, which the caller need not have access to.
+/// Rejects a command as "not found" if the caller has no access to its task. `ApplyContext` cannot simply hide all such tasks, because
+/// ending a run must also update downstream tasks that the caller may not have access to.
 fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
     let (id, missing) = match (command, command.task()) {
         (Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. }, _) => {
@@ -83,11 +84,12 @@ fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), Han
     }
 }
 
-/// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler rejects what is missing or hidden.
+/// Whether a command changes or starts an existing task in [`NODE_QUEUE`], or a run of such a task. Returns false if the task or run is
+/// missing or hidden, because the command's handler rejects that case.
 fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
-        // A run keeps its queue when its task gets another one.
+        // Check the queues of both the run and its task, because a run keeps its queue when the task moves to another queue.
         Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. } => {
             ctx.run(*run).and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?))
         }
@@ -102,7 +104,8 @@ fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<
     }
 }
 
-/// Returns the call whose permission a command needs. Revoking the caller's own token is a logout, which needs no admin.
+/// Returns the API call that the caller must be allowed to make in order to issue this command. Revoking the caller's own token is a
+/// logout, which needs no admin.
 pub(crate) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
     match &item.command {
         Command::Access(change) => match **change {
@@ -118,7 +121,7 @@ fn node_queue_error(problem: &str) -> Rejection {
 }
 
 impl ApplyContext<'_> {
-    /// Returns what a principal may do. It is read once per entry, and again after access records have changed.
+    /// Returns a principal's rights. The result is cached until the log entry ends or an access record changes.
     pub(crate) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
         if let Some(known) = self.callers.get(&principal) {
             return Ok(known.clone());

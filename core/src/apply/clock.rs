@@ -1,4 +1,4 @@
-//! `ResetClock`: sets the time of the state back after a wrong clock moved it far ahead.
+//! Handles `ResetClock`, which sets the state machine's time back after a wrong clock has moved it far ahead.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -24,7 +24,7 @@ pub(crate) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, 
     let (first, end) = Key::minutes_range(begins, Timestamp::MAX);
     ctx.staged.delete_range(Table::Meta, first, end);
     ctx.meta.minute_began = begins;
-    // The leader computes all next run times again.
+    // Clear the recorded time zone version, which makes the leader recompute all next run times.
     ctx.meta.zone_data.clear();
     ctx.meta.clock_reset = Some(ClockReset { from, to, principal: ctx.by.clone() });
     Ok(Reply::Done)

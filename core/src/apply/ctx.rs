@@ -1,4 +1,5 @@
-//! The context of a handler: reads and writes records, counters and effects. `index.rs` maintains the indexes of tasks and runs.
+//! The context in which command handlers run. Handlers use it to read and write records, update counters and emit effects. `index.rs`
+//! maintains the indexes of tasks and runs.
 
 use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
@@ -30,7 +31,7 @@ pub struct LogPosition {
     pub term: u64,
 }
 
-/// Why a handler stopped: a replicated reply, or a fault of this node.
+/// The error of a command handler: either a rejection, which is the same on every replica, or a storage fault on this node.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(crate) enum HandlerError {
@@ -45,23 +46,25 @@ pub(crate) struct ApplyContext<'a> {
     at: LogPosition,
     next_position: u32,
     effects: Vec<LeaderHint>,
-    /// Changes of this entry before the current command.
+    /// Number of changes that this log entry had staged before the current command began.
     changes_before: usize,
-    /// The leader's clock was not confirmed, so the entry has no time and the time of the state stands still.
+    /// True if the log entry has no timestamp, because the leader's clock was not confirmed. The state machine's time then does not
+    /// advance.
     pub(crate) time_unconfirmed: bool,
     /// Caller of the current command.
     pub(crate) caller: Rc<Access>,
-    /// Creator of the tasks and runs that the current command creates: the caller's name, or the name in a spooled operation.
+    /// The name to record as the creator of new tasks and runs. It is the caller's name, or the name that was stored with a spooled
+    /// operation.
     pub(crate) by: String,
-    /// Trace to which these tasks and runs belong.
+    /// Trace context for the tasks and runs that the current command creates.
     pub(crate) trace: Option<TraceContext>,
-    /// Cache of what the callers of this entry may do.
+    /// Cached rights of the callers in this log entry.
     pub(crate) callers: BTreeMap<Principal, Rc<Access>>,
-    /// Task that the command before the current one has created.
+    /// The task that the previous command created, if any.
     pub(crate) submitted: Option<TaskId>,
     /// Lines for the audit log.
     pub(crate) lines: PendingAuditLines,
-    /// Changes of the counters of queues in this entry, by encoded key.
+    /// Changes that this log entry makes to queue counters, as the queue's encoded key, the column, and the amount.
     pub(crate) queue_changes: Vec<(Vec<u8>, QueueColumn, i64)>,
 }
 
@@ -106,7 +109,8 @@ impl<'a> ApplyContext<'a> {
         Ok(ctx)
     }
 
-    /// Writes the totals of a minute once it has passed, and deletes old ones: normally one, more after a time without a leader.
+    /// Writes the statistics of a minute once it has passed, and deletes expired minute records. Usually one record has expired, but there
+    /// can be more after a period without a leader.
     fn flush_minute_totals(&mut self) -> Result<(), StorageFault> {
         let begins = start_of_minute(self.now());
         let began = std::mem::replace(&mut self.meta.minute_began, begins);
@@ -125,7 +129,7 @@ impl<'a> ApplyContext<'a> {
         Ok(())
     }
 
-    /// Writes the audit log and the counters, once per entry.
+    /// Writes the audit log and the counters. This is called once per Raft log entry.
     pub(crate) fn finish(mut self) {
         self.write_audit();
         let written = self.staged.changes_hash();
@@ -155,13 +159,13 @@ impl<'a> ApplyContext<'a> {
         self.effects.clear();
     }
 
-    /// Whether the current command has changed so much that it leaves its other items to a later entry. It has handled at least one item by
-    /// then, so each entry makes progress.
+    /// Whether the current command has changed so many records that it must leave its remaining items to a later log entry. A command
+    /// always handles at least one item before it reaches the limit, so it always makes progress.
     pub(crate) fn is_command_change_limit_reached(&self) -> bool {
         self.staged.change_count() - self.changes_before >= limits::CHANGES_PER_COMMAND_MAX
     }
 
-    /// Rejects the current command for now if those before it in the entry have changed very many records.
+    /// Rejects the current command with a retryable error if earlier commands in the same log entry have already changed too many records.
     pub(crate) fn require_entry_capacity(&self) -> Result<(), Rejection> {
         if self.staged.change_count() < limits::ENTRY_CHANGES_MAX {
             return Ok(());
@@ -175,17 +179,18 @@ impl<'a> ApplyContext<'a> {
         self.meta.now
     }
 
-    /// Whether new operations are spooled: the scheduler is shut down, or earlier operations are still in the spool.
+    /// Whether new operations must wait in the spool instead of taking effect. They must wait while the scheduler is shut down, and while
+    /// earlier operations are still in the spool.
     pub(crate) fn is_spooling(&self) -> bool {
         self.meta.shutdown.is_some() || self.meta.spool_len() > 0
     }
 
-    /// Returns the log index of the entry.
+    /// Returns the index of the log entry that is being applied.
     pub(crate) fn index(&self) -> u64 {
         self.at.index
     }
 
-    /// Returns a unique token: the index of this entry and the next position in it.
+    /// Returns a unique attempt token. It consists of this entry's log index and a counter within the entry.
     pub(crate) fn new_attempt_token(&mut self) -> AttemptToken {
         let token = AttemptToken { index: self.at.index, position: self.next_position };
         self.next_position += 1;
@@ -193,7 +198,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     pub(crate) fn emit_effect(&mut self, effect: LeaderHint) {
-        // Several runs of one command may wake the same duty.
+        // Skip consecutive duplicates, because a command that changes several runs may emit the same wake-up hint for each run.
         if self.effects.last() != Some(&effect) {
             self.effects.push(effect);
         }
@@ -214,7 +219,7 @@ impl<'a> ApplyContext<'a> {
         self.staged.put(table, key, encode(kind, value));
     }
 
-    /// Writes a record that counts as its default while it is absent, and so deletes it if it has that value.
+    /// Writes a record, or deletes it if `value` equals the default. Use this for records that are read as their default value when absent.
     pub(crate) fn put_or_delete<T: Serialize + Default + PartialEq>(&mut self, key: &Key<'_>, value: &T) {
         if *value == T::default() {
             self.delete(key);
@@ -257,7 +262,7 @@ impl<'a> ApplyContext<'a> {
         self.get(&Key::Status(id))
     }
 
-    /// Returns a task's status. A task to which the caller has no access looks like one that does not exist.
+    /// Returns a task's status. If the caller has no access to the task's namespace, the task is reported as not found.
     pub(crate) fn status(&self, id: TaskId) -> Result<TaskStatus, HandlerError> {
         let status = self.find_status(id)?;
         let visible = status.filter(|status| self.caller.rights.reaches(&status.namespace));
@@ -268,18 +273,19 @@ impl<'a> ApplyContext<'a> {
         self.get(&Key::Run(id))
     }
 
-    /// Returns a run that an index, a task or another run names, and that must therefore exist.
+    /// Returns a run that must exist, because an index, a task or another run refers to it. A missing run is a storage fault.
     pub(crate) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
         self.find_run(id)?.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} has no record")))
     }
 
-    /// Returns a run. A run to which the caller has no access looks like one that does not exist.
+    /// Returns a run. If the caller has no access to the run's namespace, the run is reported as not found.
     pub(crate) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
         let visible = self.find_run(id)?.filter(|run| self.caller.rights.reaches(&run.namespace));
         visible.ok_or_else(|| Rejection::not_found(format!("run {id}")).into())
     }
 
-    /// Appends a ledger line to a task and deletes the oldest one beyond the limit.
+    /// Appends a line to a task's ledger (its log of missed occurrences and similar events). If the ledger is full, this deletes the oldest
+    /// line.
     pub(crate) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerLineContent) {
         match &fact {
             LedgerLineContent::Missed(MissedRange { count, .. }) => {
@@ -292,7 +298,8 @@ impl<'a> ApplyContext<'a> {
                 self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
                 status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, 1);
             }
-            // `record_calendar_skipped_occurrences` counts closed occurrences, because only it knows how many are new.
+            // Nothing is counted here. Occurrences that a calendar excludes (`Closed`) are counted in
+            // `record_calendar_skipped_occurrences`, because only that function knows how many of them are new.
             LedgerLineContent::DrainFailed { .. }
             | LedgerLineContent::Closed { .. }
             | LedgerLineContent::StaleReport { .. }
@@ -315,17 +322,18 @@ fn task_not_found(id: TaskId) -> HandlerError {
     Rejection::not_found(format!("task {id}")).into()
 }
 
-/// Returns the rejection of a command that the state of a task does not allow.
+/// Builds the rejection for a command that is not allowed in the task's current state.
 pub(crate) fn wrong_task_state(id: TaskId, status: &TaskStatus, expected: &str) -> Rejection {
     Rejection::wrong_state(format!("task {id}"), status.state.as_str(), expected)
 }
 
-/// Returns the rejection of a command that the state of a run does not allow.
+/// Builds the rejection for a command that is not allowed in the run's current state.
 pub(crate) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
     Rejection::wrong_state(format!("run {}", run.id), run.state.as_str(), expected)
 }
 
-/// Rejects a command that was derived from another generation of a task.
+/// Rejects a command if the task's generation (version number) is not `expected`, which means that the task has changed since the command
+/// was prepared.
 pub(crate) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
     match status.generation {
         actual if actual == expected => Ok(()),
@@ -333,7 +341,8 @@ pub(crate) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64)
     }
 }
 
-/// Rejects a command that was derived from another generation of a named record, such as a calendar. `None` accepts any generation.
+/// Rejects a command if a named record, such as a calendar, does not have the expected generation (version number). If `expected` is
+/// `None`, any generation is accepted.
 pub(crate) fn require_unchanged(kind: &str, name: &str, expected: Option<u64>, actual: u64) -> Result<(), Rejection> {
     match expected {
         Some(expected) if expected != actual => {

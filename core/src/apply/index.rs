@@ -13,10 +13,11 @@ use crate::tables::{Key, ReadyPosition, TaskList, WaitingEntry};
 use crate::task::{NextRun, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Priority of the runs of backfills, which yield to all others: below that of any task.
+/// Priority of backfill runs. It is lower than any priority that a task can have, so all other runs go first.
 const YIELDING_PRIORITY: i8 = i8::MIN;
 
-/// Returns the index entry of a task: in the waiting queue by due time, or among the ended tasks by end time.
+/// Returns a task's main index key. An active task is in the waiting queue, sorted by due time. An ended task is in an index of ended
+/// tasks, sorted by end time.
 pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     match status.state {
         TaskState::Spooled => None,
@@ -34,18 +35,18 @@ pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'sta
     }
 }
 
-/// Returns the entry of a task in the index of expiries.
+/// Returns a task's key in the expiry index, which tells retention when to look at the task next.
 pub(crate) fn task_expiry_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     Some(Key::Expiry(status.next_expiry()?, id))
 }
 
-/// Returns the entry of a task among the failed jobs of its queue.
+/// Returns a task's key in its queue's index of failed jobs, or `None` if the task is not a failed job.
 pub(crate) fn failed_job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
     status.queue_counter().filter(|(_, column)| *column == QueueColumn::Failed)?;
     Some(Key::FailedJob(&status.namespace, status.job_queue()?, status.ended_at?, id))
 }
 
-/// Returns the times by which a task is sorted in the lists of [`TaskList::ALL`]; `None` for those that it is not in.
+/// Returns a task's sort time for each list in [`TaskList::ALL`]. An element is `None` if the task is not in that list.
 pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; TaskList::ALL.len()] {
     let ended_as = |state| status.ended_at.filter(|_| status.state == state);
     let paused_since = status.pause.as_ref().map(|pause| pause.since);
@@ -58,11 +59,13 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
     })
 }
 
-/// Returns the index entries of a run. One that has not ended is in the list of unfinished runs, in the list of its state, and in the
-/// waiting queue if `Due` concerns it. A child is in the lists of children instead of the first, and in none once it has ended.
+/// Returns the index keys of a run. An unfinished run is in the index of unfinished runs and in the index for its state. It is also in the
+/// waiting queue if it has a timer that the `Due` command must handle. A child run uses the indexes of children instead of the index of
+/// unfinished runs, and has no keys once it has ended.
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     let (policy, at) = (&run.policy, run.scheduled_at);
-    // A backfill has the oldest times, so it would otherwise hold up all regular runs until its end.
+    // Give backfill runs the lowest priority. They have the oldest due times, so they would otherwise delay all regular runs until the
+    // backfill ends.
     let priority = if run.origin.yields() { YIELDING_PRIORITY } else { policy.priority };
     let list = match run.state {
         RunState::Pending(Ready) => {
@@ -104,25 +107,25 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     ]
 }
 
-/// Returns the entries of a run in the index of unmet needs.
+/// Returns an index key for each upstream occurrence that the run still waits for.
 pub(crate) fn need_keys(run: &Run) -> Vec<Key<'static>> {
     let unmet = run.needs.iter().filter(|need| need.met_by.is_none() && !run.state.is_terminal());
     unmet.map(|need| Key::Need(need.task, need.at.unwrap_or(Timestamp::MIN), run.id)).collect()
 }
 
-/// Returns the entries of a task under the names of the tasks that it needs.
+/// Returns the reverse index keys for a task's policy `needs`. Each key maps the name of an upstream task to this task.
 pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
     let names = status.policy.needs.iter().filter(|_| status.state != TaskState::Terminated);
     names.map(|name| Key::NeededBy(&status.namespace, name, id)).collect()
 }
 
-/// Returns the index for an ended run.
+/// Returns the index to which an ended run belongs: finished or failed.
 pub(crate) fn run_outcome(state: RunState) -> RunOutcome {
     if state == RunState::Finished { RunOutcome::Finished } else { RunOutcome::Failed }
 }
 
 impl ApplyContext<'_> {
-    /// Writes or deletes (`None`) a task's status and updates its index entry.
+    /// Writes a task's status, or deletes it if `new` is `None`, and updates the task's index entries.
     ///
     /// If the task has ended and its outcome is known, tasks that wait for it are updated too.
     pub(crate) fn set_status(
@@ -134,7 +137,8 @@ impl ApplyContext<'_> {
         let before = old.and_then(|status| task_index_key(id, status));
         let after = new.and_then(|status| task_index_key(id, status));
         self.move_key(&before, &after);
-        // The entry is unchanged and due, but the ticker may have scanned past it, as when a pause ends exactly at a run time.
+        // Wake the ticker if the task is due, even though its key is unchanged, because the ticker may already have scanned past that key.
+        // This happens, for example, if a pause ends exactly at a run time.
         if let Some(Key::Waiting(priority, at, _)) = after
             && before == after
             && at <= self.now()
@@ -212,7 +216,7 @@ impl ApplyContext<'_> {
         after.iter().filter(|key| !before.contains(key)).for_each(|key| self.put_index_key(key));
     }
 
-    /// Writes an index entry, and tells the duty that reads the index.
+    /// Writes an index entry, and wakes the leader's background loop that reads this index.
     fn put_index_key(&mut self, key: &Key<'_>) {
         self.put_key(key);
         match *key {
@@ -223,13 +227,14 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Tells the releaser of a change that concerns the runs which need an occurrence.
+    /// Wakes the leader's releaser, so that it rechecks the runs that wait for the occurrence of `task` at the time `at`.
     pub(crate) fn wake_releaser(&mut self, task: TaskId, at: Timestamp) {
         let (task, at) = (Some(task), Some(at));
         self.emit_effect(LeaderHint::WakeReleaser { task, at });
     }
 
-    /// Updates the lists of tasks, of the task's namespace and of all.
+    /// Updates a task's entries in the task lists (failing, paused and so on). Each list exists once per namespace and once for the whole
+    /// cluster.
     fn update_task_list_indexes(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
         let times = |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
         let (before, after) = (times(old), times(new));
@@ -250,7 +255,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Updates the lists of calendar users.
+    /// Updates the index that records which tasks use each calendar.
     fn update_calendar_uses(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
         let used = |status: Option<&'_ TaskStatus>| status.map(calendars_in_use).unwrap_or_default().to_vec();
         let (before, after) = (used(old), used(new));
@@ -269,7 +274,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Writes or deletes (`None`) a run and updates its index entries. Group capacity that it frees goes to the next blocked run.
+    /// Writes a run, or deletes it if `new` is `None`, and updates its index entries. If the change frees a place in a concurrency group,
+    /// the next blocked run gets that place.
     pub(crate) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let before = old.map(run_index_keys).unwrap_or_default();
         let after = new.map(run_index_keys).unwrap_or_default();
@@ -307,7 +313,8 @@ impl ApplyContext<'_> {
         self.set_run(old.id, Some(old), Some(new))
     }
 
-    /// Returns the counter of a run. A child counts until it ends. A parent counts only while it has no unfinished children.
+    /// Returns the cluster-wide counter for the run's state, or `None` if the run is not counted. A child run is counted until it ends. A
+    /// parent run is counted only while it has no unfinished children.
     fn run_counter_mut(&mut self, run: &Run) -> Option<&mut u64> {
         Some(match run.state {
             RunState::Expanded => return None,

@@ -43,7 +43,7 @@ pub(crate) use index::{
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
 ///
 /// # Errors
-/// When this node's tables are damaged or cannot be read. The node must then stop without writing the staged changes.
+/// Fails if this node's tables are damaged or cannot be read. The node must then stop without writing the staged changes.
 pub fn apply_entry<V: View>(
     staged: &mut StagedView<V>,
     at: LogPosition,
@@ -67,10 +67,10 @@ pub fn apply_entry<V: View>(
 }
 
 impl MemTables {
-    /// Applies an entry of the first term.
+    /// Applies `items` to the in-memory tables, as one log entry with Raft term 1.
     ///
     /// # Errors
-    /// As [`apply_entry`].
+    /// Returns the same errors as [`apply_entry`].
     pub fn apply(
         &mut self,
         index: u64,
@@ -210,7 +210,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             search::store_search_result(ctx, *task, *generation, *next)
         }
         Command::Access(change) => access::apply_change(ctx, change),
-        // Nothing is left to do: the start of each entry writes the totals of the previous minute.
+        // `Beat` needs no handler. Its purpose is to write the previous minute's statistics, which happens at the start of any log entry.
         Command::Beat => Ok(Reply::Done),
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
         Command::Problems { open, close, review } => problems::update(ctx, open, close, review),

@@ -11,7 +11,7 @@ use crate::tables::Key;
 
 type Handler<'a> = fn(&mut ApplyContext<'a>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
 
-/// Applies a command unless its request has a stored reply. Rejections are not stored.
+/// Applies a command. If a reply is already stored for the command's request key, returns that reply instead. Rejections are not stored.
 pub(crate) fn apply_once<'a>(
     ctx: &mut ApplyContext<'a>,
     item: &CommandWithOrigin,
@@ -25,7 +25,8 @@ pub(crate) fn apply_once<'a>(
         if *expires_at <= now {
             return Err(Rejection::RequestExpired { expired_at: *expires_at, now }.into());
         }
-        // While the time of the state stands still, it cannot show that an expiry is too far ahead.
+        // Reject an expiry time that is too far in the future. Skip this check while the clock is unconfirmed, because `now` may then be
+        // far behind.
         if !ctx.time_unconfirmed && expires_at.millis_since(now) > 2 * limits::REQUEST_TTL_MS {
             let problem = format!(
                 "{expires_at} is more than {} ahead of {now}; set the clock of the client",
@@ -35,7 +36,7 @@ pub(crate) fn apply_once<'a>(
         }
     }
     let (call, content) = (item.command.call(), item.content);
-    // A request key belongs to its caller: the same key from another caller is another request.
+    // Request keys are scoped to the caller, so the same key from a different caller counts as a different request.
     let owner = item.principal.request_key_owner_id();
     let stored = Key::request(request, owner);
     if let Some(known) = ctx.get::<StoredReply>(&stored)? {
@@ -61,8 +62,8 @@ pub(crate) fn apply_once<'a>(
     Ok(known.reply)
 }
 
-/// Counts a request key against the quota of its namespace, and returns the charged namespace. A caller without access to that namespace is
-/// charged for its own first namespace instead.
+/// Counts a request key against a namespace's quota, and returns that namespace. This is normally `namespace`. If the caller has no access
+/// to `namespace`, the first namespace in the caller's rights is charged instead.
 fn count_request_key_against_quota(ctx: &mut ApplyContext<'_>, namespace: &str) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own.filter(|_| !ctx.caller.rights.reaches(namespace)).map_or(namespace, String::as_str).to_owned();

@@ -1,4 +1,4 @@
-//! `Shutdown` and `Start` of the whole scheduler.
+//! Handles the commands `Shutdown` and `Start`, which stop and restart scheduling for the whole cluster.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::{LeaderHint, Reply};
@@ -18,7 +18,7 @@ pub(crate) fn shutdown(ctx: &mut ApplyContext<'_>, message: &str) -> Result<Repl
     Ok(Reply::Done)
 }
 
-/// Releases the spool, then fires tasks again.
+/// Ends a shutdown. The leader first applies the operations that were spooled during the shutdown, and then fires tasks again.
 pub(crate) fn start_scheduler(ctx: &mut ApplyContext<'_>) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.take().is_none() {
         return Err(Rejection::wrong_state("the scheduler", "running", "nothing to start").into());

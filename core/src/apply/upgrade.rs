@@ -1,14 +1,15 @@
-//! `Upgrade` and `Restored`: the feature level of the cluster, and the beginning of a restored one.
+//! Handles `Upgrade`, which raises the cluster's feature level, and `Restored`, which initializes a cluster that was restored from a
+//! backup.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 
-/// Raises the feature level, or records since when all members support the next one.
+/// Raises the feature level if `now` is set. Otherwise, it records the time since which all members have supported `level`.
 ///
-/// A level that this release does not know still changes the state, and the next entry then stops this node: the others have the newer
-/// release, and continue.
+/// The level is stored even if this release does not support it. This node then stops at the next log entry, while the nodes with the newer
+/// release continue.
 pub(crate) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
         return Err(Rejection::wrong_state(
@@ -22,7 +23,7 @@ pub(crate) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Resu
         ctx.meta.level = level;
         ctx.meta.next_level = None;
     } else if level == ctx.meta.level {
-        // A member went back to the release before.
+        // Cancel the pending upgrade, because a member was downgraded to the previous release.
         ctx.meta.next_level = None;
     } else if ctx.meta.next_level.is_none_or(|(known, _)| known != level) {
         ctx.meta.next_level = Some((level, ctx.now()));
@@ -30,7 +31,8 @@ pub(crate) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Resu
     Ok(Reply::Done)
 }
 
-/// Shuts the scheduler down for the operator of a restored cluster, who starts it when the old one is gone.
+/// Marks the cluster as restored from a backup, and shuts its scheduler down. The operator starts the scheduler once the old cluster is
+/// gone.
 pub(crate) fn mark_restored(
     ctx: &mut ApplyContext<'_>,
     message: &str,

@@ -7,7 +7,7 @@ use crate::tables::{AuditLogPart, Key, SchedulerMetadata, Table, View, decode_re
 /// Returns a description of each gap or changed line in the audit log. It reads the log page by page, because it can be large.
 ///
 /// # Errors
-/// When the tables cannot be read or a line cannot be decoded.
+/// Fails if the tables cannot be read or a line cannot be decoded.
 pub fn check_audit(view: &impl View) -> Result<Vec<String>, StorageFault> {
     const PAGE_SIZE: usize = 1024;
     let meta = SchedulerMetadata::read(view)?;

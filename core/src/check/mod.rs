@@ -1,7 +1,8 @@
-//! The invariants of the state, one function each. The check reads the whole state; tests, the simulation and operators run it.
+//! Checks the invariants of the state, with one function per invariant. The check reads the whole state. Tests, the simulation and
+//! operators run it.
 //!
-//! Indexes and counters repeat what the records say, so most invariants compute them again from the records and compare. A [`Checker`]
-//! keeps the decoded state in memory, which makes a check after every step affordable. Nothing here repairs a state.
+//! Indexes and counters are derived from the records, so most checks recompute them and compare the result with the stored values. A
+//! [`Checker`] keeps the decoded state in memory, which makes it cheap enough to check after every step. Nothing here repairs a state.
 
 mod audit;
 
@@ -42,7 +43,7 @@ struct State {
     runs: BTreeMap<RunId, Run>,
     spool: BTreeMap<u64, SpoolOp>,
     sessions: BTreeMap<crate::ids::SessionId, Session>,
-    /// Absent workers. This map and all others with bytes as keys use the encoded key of the record.
+    /// Absent workers. Like every map here with `Vec<u8>` keys, this map is keyed by the record's encoded storage key.
     absent: BTreeMap<Vec<u8>, AbsentWorker>,
     groups: BTreeMap<Vec<u8>, GroupCapacity>,
     start_logs: BTreeMap<Vec<u8>, StartLog>,
@@ -59,7 +60,7 @@ struct State {
 /// Returns a description of each violated invariant.
 ///
 /// # Errors
-/// When the tables cannot be read or a record cannot be decoded.
+/// Fails if the tables cannot be read or a record cannot be decoded.
 pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
     Ok([Checker::read(view)?.findings(), check_problems(view)?].concat())
 }
@@ -92,15 +93,16 @@ impl Checker {
     /// Reads a state.
     ///
     /// # Errors
-    /// When the tables cannot be read or a record cannot be decoded.
+    /// Fails if the tables cannot be read or a record cannot be decoded.
     pub fn read(view: &impl View) -> Result<Self, StorageFault> {
         State::read(view).map(Self)
     }
 
-    /// Applies a change. `before` is the state before the change; the keys of a deleted range are read from it.
+    /// Applies a change to the checker's copy of the state. `before` is the state before the change. It is needed to find the keys in a
+    /// deleted range.
     ///
     /// # Errors
-    /// When the tables cannot be read or a record cannot be decoded.
+    /// Fails if the tables cannot be read or a record cannot be decoded.
     pub fn apply_change(&mut self, before: &impl View, change: &Change) -> Result<(), StorageFault> {
         match change {
             Change::Put { table, key, value } => self.0.set(*table, key, Some(value)),
@@ -157,7 +159,7 @@ const INVARIANTS: [Invariant; 30] = [
     namespaces_count_their_tasks,
 ];
 
-/// Each task and run is in exactly the index entries that its record implies, and each label is indexed.
+/// Checks that each task and run has exactly the index entries that follow from its record, and that each label is indexed.
 fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let mut expect = |key: Key<'_>, what: String| {
@@ -186,7 +188,7 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
         }
     }
     for table in [Table::Waiting, Table::Ready, Table::Running, Table::Ended, Table::Groups] {
-        // Other invariants cover the rest of the table `Groups`.
+        // In the table `Groups`, check only the entries for blocked runs, because other invariants cover the remaining entries.
         for key in
             state.index(table).iter().filter(|key| table != Table::Groups || keys::Blocked::decode(key).is_some())
         {
@@ -197,7 +199,7 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Counters equal the numbers of records.
+/// Checks that each stored counter equals the actual number of records.
 fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     let counted = || state.runs.values().filter(|run| run.child.is_none() || !run.state.is_terminal());
     let runs = |wanted: fn(&RunState) -> bool| counted().filter(|run| wanted(&run.state)).count() as u64;
@@ -243,8 +245,8 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each run that has not ended is in exactly one of its task's lists, `live` or `deferred`. Ended and lost runs are in neither,
-/// nor are children.
+/// Checks that each unfinished run is in exactly one of its task's two lists, `live` and `deferred`. Ended runs, lost runs and child runs
+/// must be in neither list.
 fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     let mut listed: BTreeMap<RunId, bool> = BTreeMap::new();
     for (id, status) in &state.statuses {
@@ -281,7 +283,8 @@ fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A task lists exactly its yielding runs that have not ended. Only a live run has the turn.
+/// Checks that a task's `yielding` list contains exactly the unfinished runs that give way to the task's other runs. Also checks that
+/// `turn`, if set, names a live run.
 fn tasks_list_their_yielding_runs(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let runs = state.runs_of(*id).filter(|run| run.origin.yields() && !run.state.is_terminal());
@@ -292,8 +295,8 @@ fn tasks_list_their_yielding_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A parent has exactly one child for each of its workers, and counts them. It is expanded exactly while one has not ended. Only its own
-/// worker gets a child.
+/// Checks that a parent run has exactly one child run per selected worker, and that the parent's counters match its children. The parent
+/// must be `Expanded` if and only if some child has not ended. A child may only be assigned to the worker that it was created for.
 fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
     let mut families: BTreeMap<RunId, Vec<&Run>> = BTreeMap::new();
     for (id, run) in &state.runs {
@@ -330,7 +333,8 @@ fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A child is deferred only behind another child of its task and worker. It is ready or blocked only while its worker has an open session.
+/// Checks that a child run is deferred only if another child run for the same task and worker is ahead of it. Also checks that a child run
+/// is ready or blocked only while its worker has an open session.
 fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
     let children = || state.runs.values().filter_map(|run| Some((run, run.required_worker()?)));
     let is_ahead = |run: &Run| {
@@ -352,7 +356,8 @@ fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// The bounds at which retention starts include each ended run.
+/// Checks that retention (the deletion of old runs) can reach every ended run. Retention starts at the run that the task records as its
+/// oldest, so no ended run may have a lower number.
 fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) {
     for (id, run) in state.runs.iter().filter(|(_, run)| run.state.is_terminal() && run.child.is_none()) {
         let status = state.statuses.get(&id.task);
@@ -363,7 +368,7 @@ fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) 
     }
 }
 
-/// Each record of outcomes belongs to a task, which counts it.
+/// Checks that each outcome record belongs to an existing task, and that each task's `outcome_records` counter is right.
 fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) {
     let owners = state.index(Table::Outcomes).iter().map(|key| keys::Outcomes::decode(key).map(|(task, ..)| task));
     let counted = |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
@@ -381,7 +386,7 @@ fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) 
     }
 }
 
-/// A due run is paused exactly while its task is.
+/// Checks that a due run is paused if and only if its task is paused.
 fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
         let is_due = matches!(run.state, RunState::Pending(Ready | Blocked | Paused));
@@ -392,7 +397,7 @@ fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>
     }
 }
 
-/// A task is RUNNING exactly while it has a live run. It has an end time exactly if it has ended.
+/// Checks that a task is RUNNING if and only if it has a live run, and that it has an end time if and only if it has ended.
 fn task_states_fit_their_runs(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let name = status.state.as_str();
@@ -417,7 +422,7 @@ fn task_states_fit_their_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each assigned run has an existing session, whose lease can end it.
+/// Checks that the session of each assigned run exists. Without the session, the run's lease could never expire.
 fn assigned_runs_have_a_session(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
         if let Some((_, session)) = run.state.current_attempt_and_session()
@@ -428,7 +433,8 @@ fn assigned_runs_have_a_session(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A journal belongs to one session. So no session holds runs while their worker continues in another.
+/// Checks that no two sessions share a worker journal. Otherwise an old session could keep runs while their worker continues in a new
+/// session.
 fn journals_belong_to_one_session(state: &State, findings: &mut Vec<String>) {
     let mut journals = BTreeSet::new();
     for (id, session) in &state.sessions {
@@ -438,7 +444,8 @@ fn journals_belong_to_one_session(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each token lists exactly the absent workers whose last session it opened.
+/// Checks the index that lists absent workers by access token. Each absent worker must be listed under the access token that opened its
+/// last session, and there must be no other entries.
 fn tokens_list_their_absent_workers(state: &State, findings: &mut Vec<String>) {
     let entry = |absent: &AbsentWorker| match absent.session.principal {
         Principal::Token(id) => Some(Key::AbsentOfToken(id, absent.since, &absent.session.worker).encode()),
@@ -458,7 +465,8 @@ fn spool_has_no_gaps(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A name belongs to exactly one task that is not terminated. Unique tasks may have passed theirs on.
+/// Checks that each name in the name table belongs to exactly one task that is not terminated. A unique task need not be in the table,
+/// because it may have passed its name on to a newer task.
 fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
     let (mut expected, mut optional) = (BTreeSet::new(), BTreeSet::new());
     for (id, task) in &state.tasks {
@@ -478,7 +486,8 @@ fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A group's counters match its runs. Runs are blocked only while others use the group's capacity, or one of them has a timer.
+/// Checks that a group's counters match its runs. A group may have blocked runs only while other runs use its capacity, or while a blocked
+/// run has a rate limit timer.
 fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, GroupCapacity> = BTreeMap::new();
     let mut timed = BTreeSet::new();
@@ -504,7 +513,7 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// The counters of queues equal the numbers of their jobs and runs.
+/// Checks that each queue's counters match the actual numbers of jobs and runs in that queue.
 fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
     let jobs = state.statuses.values().filter_map(TaskStatus::queue_counter);
@@ -516,7 +525,7 @@ fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each start log is in the index of expiries, once.
+/// Checks that each start log (a group's recent starts, kept for its rate limit) has exactly one entry in the expiry index.
 fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
     let expected: BTreeSet<_> = state
         .start_logs
@@ -531,7 +540,8 @@ fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A name lists one or two unique tasks that have not ended. The second has not started, and only its runs wait as successors.
+/// Checks that the index of unique tasks lists one or two unfinished tasks under each name. The second task is the successor of the first
+/// and must not have started. Only a successor's runs may be in the state `Successor`.
 fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<String>) {
     for tasks in state.unique_tasks.values() {
         let is_unfinished = |id| state.statuses.get(id).is_some_and(TaskStatus::is_unfinished_unique);
@@ -552,7 +562,8 @@ fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<Stri
     }
 }
 
-/// Each upstream task lists exactly the tasks that wait for it, counts them, and has not ended.
+/// Checks that each upstream task lists and counts exactly the tasks that wait for it, and that no task waits for an upstream task that has
+/// ended.
 fn upstreams_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let mut counts: BTreeMap<TaskId, u32> = BTreeMap::new();
@@ -579,7 +590,8 @@ fn upstreams_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// The indexes of needs match tasks and runs. A run with unmet needs has had no attempt, and is `Needing` once it is due.
+/// Checks that the indexes of needs (dependencies on other tasks' runs) match the tasks and runs. A run with unmet needs must have no
+/// attempts, and must be in the state `Needing` once it is due.
 fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String>) {
     let of_tasks = state.statuses.iter().flat_map(|(id, status)| needed_by_keys(*id, status));
     let mut expected: BTreeSet<Vec<u8>> = of_tasks.map(|key| key.encode()).collect();
@@ -600,7 +612,8 @@ fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String
     }
 }
 
-/// The stored copies of upstream runs are those that the tasks list, and a task that has ended lists none.
+/// Checks that the stored copies of upstream runs match the `to_follow` ranges of the downstream tasks. For a task that has ended, this
+/// range must be empty.
 fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     for (id, status) in &state.statuses {
@@ -614,7 +627,8 @@ fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A calendar lists exactly the tasks that may still need it, and exists while any do. Calendar counters match.
+/// Checks that each calendar lists exactly the tasks that may still need it, and that no such task refers to a missing calendar. Also
+/// checks the calendar counters.
 fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
     let mut uses = BTreeSet::new();
     for (id, status) in &state.statuses {
@@ -641,7 +655,7 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each earlier definition is one of the newest of an existing task.
+/// Checks that each stored revision (an earlier task definition) belongs to an existing task, and is at most `REVISIONS_MAX` revisions old.
 fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
     for key in state.index(Table::Revisions) {
         let age = |id: RunId| state.tasks.get(&id.task)?.last_change().revision.checked_sub(id.number);
@@ -651,7 +665,7 @@ fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Calendars with a source have a source status, and others have none.
+/// Checks that a calendar has a `SourceStatus` record if and only if it has a source.
 fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
     let with_source = state.calendars.iter().filter(|(_, calendar)| calendar.spec.source.is_some());
     let with_status = state.keys(keys::SourceStatus::prefix()).map(|key| keys::SourceStatus::decode(key));
@@ -660,7 +674,8 @@ fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each list has exactly the tasks that belong there, once among all tasks and once among those of their namespace. Counters match.
+/// Checks that each `TaskList` index contains exactly the tasks that belong in it. Such a task has two entries: one in the cluster-wide
+/// list and one in its namespace's list. Also checks the counters of failing and paused tasks.
 fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let (mut failing, mut paused) = (0, 0);
@@ -684,7 +699,8 @@ fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// No token has an id that was not given out yet, and tokens are listed by their expiry and their person.
+/// Checks that no access token has an id above the last issued id. Also checks that both token indexes (by expiry time and by person) match
+/// the stored tokens.
 fn access_records_are_indexed(state: &State, findings: &mut Vec<String>) {
     let (meta, tokens) = (&state.meta, &state.tokens);
     if let Some((newest, _)) = tokens.last_key_value().filter(|(id, _)| **id > meta.last_access_token) {
@@ -704,7 +720,7 @@ fn access_records_are_indexed(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each namespace counts its tasks that use its quota.
+/// Checks that each namespace's task counter equals the number of tasks that count against the namespace's quota.
 fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for status in state.statuses.values().filter(|status| status.uses_task_quota()) {
@@ -716,9 +732,11 @@ fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Tables that no invariant concerns. [`check_audit`] and [`check_problems`] read the last two themselves.
+/// Tables that the functions in `INVARIANTS` do not need. [`check_audit`] reads `Audit` directly, and [`check_problems`] reads `Notices`
+/// directly.
 const UNCHECKED_TABLES: [Table; 4] = [Table::Ledger, Table::Requests, Table::Audit, Table::Notices];
-/// Tables without index entries. Their keys need no copy beside the decoded records.
+/// Tables that contain only records and no index entries. Their keys are not copied into `State::indexes`, because the decoded records are
+/// enough.
 const RECORD_TABLES: [Table; 5] = [Table::Tasks, Table::Status, Table::Runs, Table::Spool, Table::Meta];
 
 impl State {
@@ -728,7 +746,7 @@ impl State {
         for table in Table::ALL.into_iter().filter(|table| !UNCHECKED_TABLES.contains(table)) {
             let mut next = Some(Vec::new());
             while let Some(from) = next {
-                // The upper bound sorts after all keys, which are shorter.
+                // 2048 bytes of `0xff` sort after every key, because all keys are shorter than that.
                 let page = view.scan(table, &from, &[0xff; 2048], PAGE_SIZE)?;
                 for (key, value) in &page {
                     state.set(table, key, Some(value))?;
@@ -777,7 +795,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns the runs that a task lists and counts: all except children.
+    /// Returns a task's runs without child runs, because the task's lists and counters leave child runs out.
     fn runs_of(&self, task: TaskId) -> impl Iterator<Item = &Run> {
         self.runs
             .range(RunId::new(task, 0)..=RunId::new(task, u64::MAX))
@@ -797,7 +815,7 @@ impl State {
     }
 }
 
-/// A write to one key. Without a value, it deletes the key.
+/// A write to one key. If `value` is `None`, the key is deleted.
 struct Write<'a> {
     table: Table,
     key: &'a [u8],

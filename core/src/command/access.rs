@@ -1,4 +1,4 @@
-//! Changes of access records.
+//! Commands that change access records, such as tokens, namespace rules, secrets and cluster keys.
 
 use super::Reply;
 use crate::access::{
@@ -10,21 +10,23 @@ use crate::ids::NodeId;
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
-/// A change of access records. The order of the variants is part of the disk format: append new ones.
+/// A change to access records, such as tokens or secrets. The order of the variants is part of the disk format, so add new variants at the
+/// end.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum AccessChange {
     /// Creates a token.
     CreateToken(NewToken),
-    /// Revokes a token: no later command under it has an effect.
+    /// Revokes a token. Later commands that use this token have no effect.
     RevokeToken {
         /// Token id.
         id: u64,
     },
-    /// Exchanges the caller's one-time token for a personal one.
+    /// Exchanges the caller's one-time token for a personal token.
     Login {
         /// SHA-256 of the new token's secret.
         hash: [u8; 32],
-        /// Longest lifetime of the new token in milliseconds, if its user wants a shorter one than it can have.
+        /// Upper limit for the new token's lifetime, in milliseconds. It is set if the user wants the token to expire earlier than it
+        /// otherwise would.
         lifetime_ms: Option<u64>,
     },
     /// Uses the caller's one-time token to let a node join.
@@ -38,10 +40,11 @@ pub enum AccessChange {
         namespace: String,
         /// Complete new rules.
         rules: Box<NamespaceRules>,
-        /// Expected generation, 0 for a namespace without rules; rejected if it differs.
+        /// Expected generation of the current rules, or 0 if the namespace has no rules. The command is rejected if the stored generation
+        /// differs.
         generation: Option<u64>,
     },
-    /// Deletes the rules of a namespace: it then follows those of `default`.
+    /// Deletes the rules of a namespace. The rules of the namespace `default` then apply to it.
     DeleteNamespace {
         /// Namespace.
         namespace: String,
@@ -52,11 +55,11 @@ pub enum AccessChange {
         namespace: String,
         /// Name.
         name: String,
-        /// Version that the value was encrypted for; rejected if it is not the next one.
+        /// The secret version for which `value` was encrypted. It must be the stored version plus one, or the command is rejected.
         version: u64,
         /// Value.
         value: EncryptedValue,
-        /// Hosts to which http tasks may send it.
+        /// Hosts to which HTTP tasks may send the secret.
         hosts: AllowList,
     },
     /// Deletes a secret.
@@ -66,7 +69,7 @@ pub enum AccessChange {
         /// Name.
         name: String,
     },
-    /// Sets a channel.
+    /// Creates or replaces a notification channel.
     SetChannel {
         /// Name.
         name: String,
@@ -74,7 +77,7 @@ pub enum AccessChange {
         format: Format,
         /// Public part of the address.
         destination: String,
-        /// Version that the address was encrypted for; rejected if it is not the next one.
+        /// The channel version that `address` was encrypted for. It must be the stored version plus one, or the command is rejected.
         version: u64,
         /// Address.
         address: EncryptedValue,
@@ -84,9 +87,9 @@ pub enum AccessChange {
         /// Name.
         name: String,
     },
-    /// Adds a cluster key, which then is the newest one. Repeating it changes nothing.
+    /// Adds a cluster key, which becomes the newest key. Adding the same key again changes nothing.
     AddKey {
-        /// Fingerprint of its certificate.
+        /// Fingerprint of the key's certificate.
         fingerprint: [u8; 16],
         /// Invalidates all older keys.
         alone: bool,
@@ -100,13 +103,13 @@ pub enum AccessChange {
         /// Epoch of the key.
         epoch: u32,
     },
-    /// Replaces the encryption of a secret by one with the newest cluster key.
+    /// Replaces a secret's stored value with the same value encrypted under the newest cluster key.
     SealAgain {
         /// Namespace.
         namespace: String,
         /// Name.
         name: String,
-        /// Version of the secret; rejected if it has changed.
+        /// Expected version of the secret. The command is rejected if the secret has changed in the meantime.
         version: u64,
         /// The same value, encrypted again.
         value: EncryptedValue,
@@ -118,24 +121,26 @@ pub enum AccessChange {
     },
     /// Writes refused calls to the audit log.
     CallsRefused(Vec<Refusal>),
-    /// Writes a backup to the audit log.
+    /// Records in the audit log that a backup was made.
     BackupMade {
         /// Caller.
         principal: Principal,
-        /// Its name at that time.
+        /// The caller's name at the time of the backup.
         name: String,
-        /// Its address; absent for a scheduled backup on the node that makes the copy.
+        /// The caller's IP address. It is `None` if a scheduled backup task gets the data from the node on which it runs.
         address: Option<IpAddr>,
-        /// What the backup contains of the cluster key, in words.
+        /// Human-readable note that says how much of the cluster key the backup contains.
         content: String,
     },
-    /// Sets an identity provider. It revokes the tokens that came from a removed rule, or from another issuer or client.
+    /// Creates or replaces an identity provider. Existing tokens are revoked if the rule that granted them was removed, or if the issuer or
+    /// client has changed.
     SetProvider {
         /// Name.
         name: String,
-        /// Complete new record; rejected if its generation is not the next one.
+        /// Complete new record. Its generation must be the stored generation plus one, or the command is rejected.
         provider: Provider,
-        /// Client secret, encrypted for that generation. Without it, the same client of the same issuer keeps its secret.
+        /// Client secret, encrypted for `provider.generation`. If this is `None`, the stored secret is kept, provided that the client id
+        /// and the issuer are unchanged.
         secret: Option<EncryptedValue>,
     },
     /// Deletes an identity provider, and revokes its tokens.
@@ -143,17 +148,17 @@ pub enum AccessChange {
         /// Name.
         name: String,
     },
-    /// Creates a token with the rights that the rules of a provider give to a person.
+    /// Creates a token for a person who has signed on. The identity provider's rules determine the token's rights.
     SignOn {
         /// Person.
         person: Person,
         /// Name to display.
         name: String,
-        /// Generation of the provider with which the person was identified; rejected if it differs.
+        /// Generation that the provider had when the person was identified. The command is rejected if the provider has changed since.
         generation: u64,
         /// SHA-256 of the token's secret.
         hash: [u8; 32],
-        /// The token only serves for one `Login`.
+        /// If true, the token can only be used for a single `Login`.
         is_one_time: bool,
     },
 }
@@ -184,7 +189,7 @@ impl AccessChange {
         }
     }
 
-    /// Returns what the change concerns, for the audit log; `None` for bookkeeping.
+    /// Describes the changed object for the audit log. Returns `None` for internal bookkeeping changes.
     pub(crate) fn describe_changed_object(&self, reply: &Reply) -> Option<String> {
         Some(match (self, reply) {
             (AccessChange::CreateToken(token), Reply::AccessToken { id }) => format!("token {id} {}", token.name),
@@ -214,7 +219,7 @@ impl AccessChange {
 }
 
 impl RefusalCounter {
-    /// Returns the report, unless no call was refused, and begins the next one.
+    /// Returns a command that records the rejected calls counted so far, and resets the counter. Returns `None` if no call was rejected.
     pub fn take(&mut self) -> Option<AccessChange> {
         let refusals: Vec<Refusal> = std::mem::take(&mut self.0).into_values().collect();
         (!refusals.is_empty()).then_some(AccessChange::CallsRefused(refusals))

@@ -1,4 +1,4 @@
-//! Outcomes of commands, for the proposer and the leader's duties.
+//! Outcomes of commands: replies for the proposer, and hints for the leader's duties (its background loops).
 
 use super::Reply;
 use crate::error::Rejection;
@@ -7,7 +7,8 @@ use crate::run::RunState;
 use crate::tables::ReadyPosition;
 use crate::time::Timestamp;
 
-/// A hint for one of the leader's duties. If it is lost, the duty's next round finds the work again.
+/// A hint that tells one of the leader's duties (background loops) about new work. Losing a hint is harmless, because the duty finds the
+/// work in its next round.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaderHint {
     /// The waiting queue has a new entry.
@@ -17,32 +18,32 @@ pub enum LeaderHint {
         /// Its due time.
         at: Timestamp,
     },
-    /// Due tasks may be fired again.
+    /// The ticker can resume creating runs for due tasks.
     WakeTicker,
     /// A run became ready.
     RunReady(ReadyPosition),
-    /// All ready runs may start again.
+    /// The dispatcher must look at all ready runs again, because they may now be able to start.
     WakeDispatcher,
-    /// The spool has operations to release.
+    /// The spool contains operations that can now be carried out.
     WakeDrain,
-    /// The worker must start the attempt, or request its grant.
+    /// The worker must start the attempt. For an at-most-once run, the worker must first request a grant (permission to start).
     StartAttempt {
         /// Run.
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Session that holds it.
+        /// Worker session to which the attempt is assigned.
         session: SessionId,
-        /// [`crate::hash::identity_hash`] of the namespace, for which the slot counts.
+        /// [`crate::hash::identity_hash`] of the run's namespace. The occupied worker slot is counted against this namespace.
         namespace: u64,
     },
-    /// A session no longer holds the attempt.
+    /// An attempt is no longer assigned to its worker session.
     AttemptEnded {
         /// Run.
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Session that held it.
+        /// Worker session to which the attempt was assigned.
         session: SessionId,
     },
     /// The worker must kill the attempt.
@@ -51,7 +52,7 @@ pub enum LeaderHint {
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Session that holds it.
+        /// Worker session to which the attempt is assigned.
         session: SessionId,
     },
     /// A run changed its state.
@@ -68,10 +69,10 @@ pub enum LeaderHint {
     Heartbeat {
         /// Run.
         run: RunId,
-        /// Whether it has ended.
+        /// Whether the run has ended.
         ended: bool,
     },
-    /// A run has finished or failed in the [line](crate::run::Run::queue_line) with this id.
+    /// A run has finished or failed. The value identifies the [waiting line](crate::run::Run::queue_line) that the run belonged to.
     LineAdvanced(u64),
     /// A run ended.
     RunClosed {
@@ -84,14 +85,14 @@ pub enum LeaderHint {
     OccurrencesMissed {
         /// Task.
         task: TaskId,
-        /// Number of the ledger line.
+        /// Number of the line that records these occurrences in the task's ledger.
         line: u64,
     },
-    /// Runs with unmet needs must be looked at again.
+    /// Tells the releaser to recheck the runs that are waiting for upstream tasks.
     WakeReleaser {
-        /// Needed task; absent for all.
+        /// Upstream task whose downstream runs must be checked. `None` means all tasks.
         task: Option<TaskId>,
-        /// Needed occurrence; absent for all.
+        /// Scheduled time of the upstream occurrence that the runs wait for. `None` means all occurrences.
         at: Option<Timestamp>,
     },
     /// A notification waits to be sent.
@@ -105,14 +106,15 @@ pub enum LeaderHint {
     WorkerDrained {
         /// Worker name.
         worker: String,
-        /// Whether it is drained now.
+        /// Whether the worker is now drained.
         drained: bool,
     },
     /// Rights or rules have changed: calls and connections in progress must be checked again.
     AccessChanged,
-    /// The end of a log entry. The effects since the last one are those of this entry. Each replica has them in the same order.
+    /// Marks the end of a log entry. All effects since the previous `Applied` belong to this entry. Every replica produces the effects in
+    /// the same order.
     Applied {
-        /// Index of the entry.
+        /// Index of the log entry that was applied.
         index: u64,
     },
 }

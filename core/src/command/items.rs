@@ -6,44 +6,45 @@ use crate::task::NextRun;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// One task of [`super::Command::Fire`].
+/// The part of a [`super::Command::Fire`] that concerns one task.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FireItem {
     /// Task.
     pub task: TaskId,
-    /// Generation that the leader saw.
+    /// Generation that the task had when the leader prepared the command.
     pub generation: u64,
-    /// Next occurrence that the leader saw; must equal the task's cursor.
+    /// The task's next occurrence when the leader prepared the command. It must still equal the task's stored next run time (its cursor).
     pub cursor: Timestamp,
-    /// Occurrences to run, ascending, from `cursor` to now.
+    /// The occurrences to run, oldest first. They lie between `cursor` and the current time.
     pub runs: Vec<Timestamp>,
     /// Occurrences that do not run.
     pub missed: Option<MissedRange>,
-    /// New cursor.
+    /// The task's new next run time.
     pub next: NextRun,
-    /// Occurrences closed by a calendar. If set, the item contains no others.
+    /// Occurrences that are skipped because a calendar is closed. If this is set, the item contains no other occurrences.
     pub closed: Option<CalendarSkippedRange>,
     /// Calendar generation that the leader saw; ignored for tasks without calendars.
     pub calendars: u64,
 }
 
-/// Occurrences that are due but not fired when a task gets another schedule.
+/// Occurrences of a task's old schedule that are due, but have not been fired yet, at the moment the schedule is replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DueOccurrences {
     /// The occurrences.
     pub range: MissedRange,
-    /// [`crate::task::TaskStatus::occurrences`] as the leader saw it. A `Fire` may handle the first ones of the range meanwhile.
+    /// Value of [`crate::task::TaskStatus::occurrences`] when the leader computed `range`. It is needed because a `Fire` command may handle
+    /// the first occurrences in `range` before the schedule is replaced.
     pub handled: u64,
 }
 
-/// One run of [`super::Command::Assign`].
+/// The assignment of one run in a [`super::Command::Assign`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AssignItem {
     /// Run.
     pub run: RunId,
-    /// Session that gets it.
+    /// Worker session to which the run is assigned.
     pub session: SessionId,
-    /// The worker has no free slot, so the attempt waits there. See [`crate::run::Run::may_be_prefetched`].
+    /// If true, the worker has no free slot yet, and the attempt waits on the worker. See [`crate::run::Run::may_be_prefetched`].
     pub prefetch: bool,
 }
 
@@ -54,13 +55,13 @@ impl AssignItem {
     }
 }
 
-/// One needed task of [`super::Command::Release`].
+/// An item of [`super::Command::Release`]: the occurrence of one upstream task that a run depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NeededOccurrence {
-    /// Needed task.
+    /// Upstream task.
     pub task: TaskId,
-    /// Generation that the leader saw; 0 if the task does not exist.
+    /// Generation that the upstream task had when the leader prepared the command, or 0 if the task does not exist.
     pub generation: u64,
-    /// Scheduled time of the occurrence; absent if none was found.
+    /// Scheduled time of the occurrence. `None` if the leader found no matching occurrence.
     pub at: Option<Timestamp>,
 }

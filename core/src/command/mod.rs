@@ -1,7 +1,8 @@
 //! Commands and their replies: the only way to change the state.
 //!
-//! A command is stored in the log and applied by every replica, so it carries all that replicas could compute differently, such as next run
-//! times. It often names the generation that the leader saw, so that an outdated plan is rejected. The rules are in [`crate::apply`].
+//! A command is stored in the log and applied by every replica, so it carries every value that replicas could compute differently, such as
+//! next run times. Many commands also carry the generation (version number) of the record that the leader read, so that the command is
+//! rejected if the record has changed since. The rules are in [`crate::apply`].
 
 mod access;
 mod effect;
@@ -38,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Entry {
     /// Term of the proposer. The entry is rejected if it is committed in another term.
     pub term: u64,
-    /// Leader time of the proposal.
+    /// Time at which the entry was proposed, according to the leader's clock.
     pub now: Timestamp,
     /// Commands, applied in order.
     pub items: Vec<CommandWithOrigin>,
@@ -47,16 +48,17 @@ pub struct Entry {
 /// A command and its origin.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct CommandWithOrigin {
-    /// Identifies retries. Absent for the leader's own commands, whose checks make retries harmless.
+    /// Idempotency key by which a repeated request is recognized. `None` for the leader's own commands, because their precondition checks
+    /// already make repeating them harmless.
     pub request: Option<RequestKey>,
-    /// Hash of the request as the caller sent it: a request key belongs to one content. The command itself can differ between retries,
-    /// because the leader computes parts of it.
+    /// Hash of the request as the caller sent it, used to detect that a request key is reused for a different request. The command itself
+    /// cannot be compared, because the leader computes parts of it anew for each retry.
     pub content: u64,
     /// Caller.
     pub principal: Principal,
     /// Address of the caller, for the audit log.
     pub address: Option<IpAddr>,
-    /// Trace of the caller, for the tasks and runs that the command creates.
+    /// The caller's trace context, which is passed on to the tasks and runs that the command creates.
     pub trace: Option<TraceContext>,
     /// Command.
     pub command: Command,
@@ -68,7 +70,7 @@ impl CommandWithOrigin {
         EncodedItem::new(self)
     }
 
-    /// Returns a command of the leader itself.
+    /// Wraps a command that comes from the leader itself instead of a client.
     pub fn from_leader(command: Command) -> Self {
         Self { request: None, content: 0, principal: Principal::Leader, address: None, trace: None, command }
     }
@@ -79,9 +81,9 @@ impl CommandWithOrigin {
 pub enum Command {
     /// Accepts a task.
     Submit {
-        /// Task, with `in` resolved to `at`.
+        /// Task definition. A relative start time (`in`) is already converted to an absolute time (`at`).
         spec: Box<TaskSpec>,
-        /// Its policies, settled by the leader.
+        /// The task's policies, with defaults filled in by the leader.
         policy: Box<Policy>,
         /// First run time, computed by the leader.
         first: NextRun,
@@ -90,20 +92,20 @@ pub enum Command {
     Dequeue {
         /// Task to dequeue.
         task: TaskRef,
-        /// Also cancels runs that have started, which otherwise finish.
+        /// If true, runs that have started are cancelled too. Otherwise they may finish.
         kill: bool,
     },
-    /// Changes the start of a task.
+    /// Changes the start time of a task.
     Move {
         /// Task to move.
         task: TaskRef,
-        /// Generation from which the leader computed `next`; rejected if the task has changed since.
+        /// The task's generation when the leader computed `next`. The command is rejected if the task has changed since.
         generation: u64,
         /// Schedule with its new start.
         schedule: Schedule,
-        /// Next run time of that schedule.
+        /// Next run time according to `schedule`.
         next: NextRun,
-        /// Due occurrences of the old schedule, which are recorded as missed.
+        /// Occurrences that were already due under the old schedule. They are recorded as missed.
         due: Option<DueOccurrences>,
     },
     /// Creates a run now.
@@ -127,7 +129,7 @@ pub enum Command {
     Pause {
         /// Task to pause.
         task: TaskRef,
-        /// When the task resumes by itself.
+        /// Time at which the task resumes automatically, if any.
         until: Option<Timestamp>,
         /// Note for operators.
         note: String,
@@ -136,16 +138,16 @@ pub enum Command {
     Resume {
         /// Task to resume.
         task: TaskRef,
-        /// Generation that the leader saw; rejected if the task has changed since.
+        /// The task's generation when the leader prepared this command. The command is rejected if the task has changed since then.
         generation: u64,
         /// Next run time.
         next: NextRun,
         /// Occurrences missed during the pause.
         paused: Option<MissedRange>,
     },
-    /// Deletes spooled operations, oldest first, in bounded steps.
+    /// Deletes spooled operations, oldest first. One command deletes only a limited number.
     ClearSpool {
-        /// Deletes only operations with smaller numbers, so that operations accepted meanwhile stay.
+        /// Only operations with a sequence number below this value are deleted, so that operations accepted in the meantime are kept.
         upto: u64,
     },
     /// Shuts the scheduler down: nothing is fired, and new operations stay in the spool.
@@ -155,19 +157,20 @@ pub enum Command {
     },
     /// Starts the scheduler again.
     Start,
-    /// Releases the oldest operations of the spool.
+    /// Takes the oldest operations out of the spool and carries them out.
     Drain {
-        /// Operations, oldest first, without gaps.
+        /// The operations to take from the spool, oldest first. No operation may be skipped.
         items: Vec<SpoolReleaseItem>,
     },
-    /// Turns due occurrences into runs and advances the cursors of their tasks.
+    /// Creates runs for due occurrences, and advances each task's next run time.
     Fire {
-        /// Start of the leader's term. The overlap policy does not drop occurrences that came due shortly before it, without a leader.
+        /// Time at which the leader's term began. Occurrences that became due shortly before this time, while the cluster had no leader,
+        /// are not dropped by the overlap policy.
         leader_since: Timestamp,
         /// One item per task.
         items: Vec<FireItem>,
     },
-    /// Ends waits that are over: delayed runs become ready, lost runs stop counting towards limits.
+    /// Handles runs whose timer has expired. Delayed runs become ready, and lost runs stop counting towards limits.
     Due {
         /// Runs whose wait is over.
         runs: Vec<RunId>,
@@ -177,7 +180,7 @@ pub enum Command {
         /// Assignments, in the order of the plan.
         items: Vec<AssignItem>,
     },
-    /// Grants the start of an at-most-once attempt.
+    /// Gives a worker permission to start an at-most-once attempt.
     Grant {
         /// Run.
         run: RunId,
@@ -185,7 +188,7 @@ pub enum Command {
         token: AttemptToken,
         /// Session that holds the attempt.
         session: SessionId,
-        /// End of the worker's journal, including the record of this start.
+        /// End position of the worker's journal, after the worker has recorded the start of this attempt.
         position: Option<JournalPosition>,
     },
     /// Reports the end of an attempt.
@@ -194,25 +197,26 @@ pub enum Command {
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Reporting session: the one that was assigned the attempt, or a later one with the same journal.
+        /// Session that sends the report. This is either the session to which the attempt was assigned, or a later session with the same
+        /// journal.
         session: SessionId,
-        /// End of the worker's journal, including the record of this result.
+        /// End position of the worker's journal, after the worker has recorded this result.
         position: Option<JournalPosition>,
         /// Result of the attempt.
         result: Box<RunResult>,
     },
-    /// Refuses an attempt that was just assigned. The worker keeps no record of it.
+    /// Reports that a worker rejects an attempt that was just assigned to it. The worker keeps no record of the attempt.
     Nack {
         /// Run.
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Refusing session.
+        /// Session of the worker that rejects the attempt.
         session: SessionId,
         /// Reason for the refusal.
         reason: String,
     },
-    /// Opens a worker's session, or reopens the one with the same journal.
+    /// Opens a worker's session, or reopens the existing session that has the same journal.
     SessionOpen {
         /// Worker name.
         worker: String,
@@ -224,73 +228,77 @@ pub enum Command {
         slots: u32,
         /// Labels for placement.
         labels: BTreeMap<String, String>,
-        /// Attempts that the worker holds.
+        /// Attempts that the worker still has from earlier assignments.
         held: Vec<(RunId, AttemptToken)>,
-        /// Queues that the worker serves. A worker without queues takes all runs that have none.
+        /// Queues that the worker serves. If the set is empty, the worker takes the runs that belong to no queue.
         queues: BTreeSet<String>,
-        /// End of the worker's journal; absent if it keeps none on disk.
+        /// End position of the worker's journal. `None` if the worker keeps no journal on disk.
         position: Option<JournalPosition>,
-        /// Random number of each opening recorded in the journal, from the last acknowledged one to this one. See [`crate::workers::session`].
+        /// Nonces of the worker's requests to open a session, as recorded in its journal. The list starts with the last acknowledged
+        /// request and ends with the current request. See [`crate::workers::session`].
         openings: Vec<u64>,
         /// See [`crate::workers::session::Session::dedicated`].
         dedicated: bool,
         /// See [`crate::workers::session::Session::temporary`].
         temporary: bool,
     },
-    /// Takes back the runs of a silent worker whose leases have expired, and ends its session with the last of them.
+    /// Takes back runs with expired leases from a worker that has lost contact. The worker's session ends once it has no runs left.
     SessionExpire {
         /// Session of the worker.
         session: SessionId,
-        /// Newest `SessionOpen` that the leader saw; rejected if there is a newer one.
+        /// Log position of the newest `SessionOpen` that the leader saw. The command is rejected if the session has been reopened since.
         opened_at_position: AttemptToken,
-        /// Time since the last contact in milliseconds, by the monotonic clocks of leaders that had a quorum.
+        /// Milliseconds since the last contact with the worker. Leaders measure this time on their monotonic clocks, and only while they
+        /// have a quorum.
         silent_ms: u64,
     },
-    /// Takes back all runs of a session at once, in a restored backup: its worker belongs to the old cluster.
+    /// Takes back all runs of a session without waiting for their leases. Used after a backup is restored, because the session's worker
+    /// belongs to the old cluster.
     SessionAbandon {
         /// Session to end.
         session: SessionId,
     },
-    /// Takes back the runs of a worker that has left, and ends its session unless some of them survive the worker.
+    /// Takes back the runs of a worker that has left. The session ends, unless some runs keep running without the worker.
     SessionClose {
         /// Session to close.
         session: SessionId,
-        /// Log position of the `SessionOpen` that the worker is closing; rejected if there is a newer one.
+        /// Log position of the `SessionOpen` with which the worker opened the session. The command is rejected if the session has been
+        /// reopened since.
         opened_at_position: AttemptToken,
-        /// Runs that continue under their leases.
+        /// Runs that keep running after the worker has left. They stay assigned until their leases expire.
         kept: BTreeSet<RunId>,
     },
     /// Applies the retention rules.
     Retain {
-        /// Tasks to check by age: their ended runs, and ended tasks themselves.
+        /// Tasks whose ended runs are deleted if the runs are too old. A task that has ended is itself deleted if it is too old.
         expired: Vec<TaskId>,
-        /// The oldest ended tasks. They are deleted while the cluster has too many.
+        /// The oldest ended tasks. They are deleted as long as the cluster has more ended tasks than its limit.
         oldest: Vec<TaskId>,
-        /// Deletes stored replies that expire up to this time.
+        /// Stored replies are deleted if they expire at or before this time.
         requests_until: Timestamp,
     },
     /// Creates runs for past occurrences.
     Backfill {
         /// Task to backfill.
         task: TaskRef,
-        /// Generation from which the leader computed `times`; rejected if the task has changed since.
+        /// Generation that the task had when the leader computed `times`. The command is rejected if the task has changed since.
         generation: u64,
-        /// Occurrences, ascending.
+        /// Times of the occurrences to backfill, in ascending order.
         times: Vec<Timestamp>,
         /// Lets all runs start at once instead of one after the other.
         at_once: bool,
-        /// Also runs the occurrences that have finished or have an unfinished run.
+        /// If true, an occurrence is run again even if it has already finished or still has an unfinished run.
         repeat: bool,
     },
     /// Replaces the definition of a task.
     Update {
         /// Task to update.
         task: TaskRef,
-        /// Generation of the definition that the caller read; rejected if the task has changed since.
+        /// The task's generation when the caller read its definition. The update is rejected if the task has changed since then.
         generation: u64,
-        /// Complete new definition, with `in` resolved to `at`.
+        /// Complete new definition. A relative start time (`in`) is already converted to an absolute time (`at`).
         spec: Box<TaskSpec>,
-        /// Its policies, settled by the leader.
+        /// The task's new policies, with defaults filled in by the leader.
         policy: Box<Policy>,
         /// Next run time of the new schedule; absent if the schedule stays the same.
         next: Option<NextRun>,
@@ -299,7 +307,7 @@ pub enum Command {
     },
     /// Changes cluster settings.
     Configure {
-        /// New values; settings that are absent here keep theirs.
+        /// New values. Settings that are not set here keep their current values.
         set: Box<Config>,
         /// Settings to reset to their defaults.
         unset: Vec<String>,
@@ -310,16 +318,16 @@ pub enum Command {
         task: TaskRef,
         /// Numbers of the runs to delete; runs that have not ended are kept.
         runs: Vec<u64>,
-        /// Deletes ledger lines older than this.
+        /// Lines of the task's ledger (its record of occurrences that did not run) are deleted if they are older than this time.
         lines_before: Option<Timestamp>,
     },
-    /// Stores the result of a repeated search for the next run time.
+    /// Stores the result of the leader's repeated search for a task's next run time.
     SearchedAgain {
         /// Task.
         task: TaskId,
-        /// Generation that the leader saw; rejected if the task has changed since.
+        /// The task's generation when the leader prepared this command. The command is rejected if the task has changed since then.
         generation: u64,
-        /// Next run time, or the time of the next search.
+        /// The next run time. If the search gave up before it found one, this says when to search again.
         next: NextRun,
     },
     /// Creates or replaces a calendar.
@@ -330,7 +338,8 @@ pub enum Command {
         name: String,
         /// Calendar definition.
         calendar: Box<CalendarSpec>,
-        /// Expected generation, 0 for a calendar that does not exist; rejected if it differs.
+        /// Expected generation of the calendar, or 0 if the calendar must not exist yet. The command is rejected if the stored generation
+        /// differs.
         generation: Option<u64>,
     },
     /// Deletes a calendar that no task uses.
@@ -339,7 +348,7 @@ pub enum Command {
         namespace: String,
         /// Calendar name.
         name: String,
-        /// Expected generation; rejected if it differs.
+        /// Expected generation of the calendar. The command is rejected if the stored generation differs.
         generation: Option<u64>,
     },
     /// Drains a worker: it gets no new runs, even after it reconnects.
@@ -360,11 +369,12 @@ pub enum Command {
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Reporting session: the one that was assigned the attempt, or a later one with the same journal.
+        /// Session that sends the report. This is either the session to which the attempt was assigned, or a later session with the same
+        /// journal.
         session: SessionId,
-        /// End of the worker's journal, including the record of the refusal.
+        /// End position of the worker's journal, after the worker has recorded that it will not start the attempt.
         position: Option<JournalPosition>,
-        /// Reason why it did not start.
+        /// Reason why the attempt did not start.
         reason: String,
     },
     /// Sets the outcome of a lost run, on behalf of an operator.
@@ -374,28 +384,29 @@ pub enum Command {
         /// Outcome.
         resolution: LostRunOutcome,
     },
-    /// Sets the time of the state back after a wrong clock moved it far ahead, on behalf of an operator.
+    /// Sets the cluster's replicated time back. An operator requests this after a wrong clock has moved the time far into the future.
     ResetClock {
         /// New leader time, confirmed by the clocks of a majority.
         to: Timestamp,
     },
     /// Records the time zone data with which the leader computed the run times of all tasks.
     SetZoneData {
-        /// Version of the data, for example `2026f`.
+        /// Version of the time zone data, for example `2026f`.
         version: String,
     },
     /// Changes access records: tokens, namespaces, secrets, cluster keys.
     Access(Box<AccessChange>),
-    /// Changes nothing. The leader proposes it once a minute, so that each minute with a leader has a record ([`crate::history::minute`]).
+    /// Changes nothing. The leader proposes it once a minute, so that a statistics record exists for every minute in which the cluster had
+    /// a leader ([`crate::history::minute`]).
     Beat,
-    /// Deletes notifications that were sent or given up.
+    /// Deletes notifications that were sent, or whose delivery was abandoned.
     NoticesDone {
         /// Numbers of the notifications.
         numbers: Vec<u64>,
     },
     /// Opens and closes the problems that the leader has found, and notifies their receivers.
     Problems {
-        /// Problems to open. One that is open gets the new report, without another notification.
+        /// Problems to open. If a problem is already open, its report is replaced, and no new notification is sent.
         open: Vec<(ProblemId, Report)>,
         /// Problems that are over.
         close: Vec<ProblemId>,
@@ -406,33 +417,36 @@ pub enum Command {
     Upgrade {
         /// New level, which all members support.
         level: u32,
-        /// Uses the level from now on. Otherwise only records since when all members support it.
+        /// If true, the new level takes effect now. If false, the command only records the time since which all members have supported the
+        /// level.
         now: bool,
     },
-    /// Turns the state into a new cluster's state, after a restore: the scheduler is shut down.
+    /// Prepares a state that was restored from a backup for use by a new cluster, and shuts the scheduler down.
     Restored {
         /// Message for operators.
         message: String,
-        /// Number of ids of tasks, and of tokens, that the old cluster may have given out since the backup.
+        /// Number of task ids and token ids to skip, because the old cluster may have issued them after the backup was made.
         skipped_ids: u64,
     },
-    /// Records an attempt to read a calendar's source that changes nothing. New contents are a `SetCalendar`.
+    /// Records that reading a calendar's source failed or found no changes. If the contents have changed, the leader proposes `SetCalendar`
+    /// instead.
     SourceRead {
         /// Namespace.
         namespace: String,
         /// Calendar name.
         name: String,
-        /// Generation that the leader saw; rejected if the calendar has changed since.
+        /// The calendar's generation when the leader prepared this command. The command is rejected if the calendar has changed since then.
         generation: u64,
-        /// Why the attempt failed, if it did.
+        /// Why the calendar's source could not be read, or `None` if the read succeeded.
         problem: Option<String>,
     },
     /// Begins, continues or ends a [`BacklogPeriod`](crate::tables::BacklogPeriod).
     Burst {
-        /// Whether more is due than the round of this entry has fired.
+        /// Whether due tasks remain after the ticker round that proposed this entry.
         has_more: bool,
     },
-    /// Assigns the run of the `Submit` just before it in the same entry, whose id the leader cannot know. The reply is that of `Assign`.
+    /// Assigns the run that the preceding `Submit` in the same log entry creates. The leader cannot use `Assign` for this, because it does
+    /// not know the run's id yet. The reply is the same as for `Assign`.
     AssignSubmitted {
         /// Session that gets the run.
         session: SessionId,
@@ -448,38 +462,39 @@ pub enum Command {
     Expand {
         /// Parent.
         run: RunId,
-        /// Generation of the task for which the workers were selected.
+        /// Generation that the task had when the workers were selected.
         generation: u64,
-        /// Names of the workers that get a child. A parent that is retried keeps its own.
+        /// Names of the workers for which a child run is created. If the parent is being retried, it keeps its original workers.
         workers: BTreeSet<String>,
     },
-    /// Forgets a worker without a session: it gets no more children.
+    /// Deletes the record of a worker that has no session, so that no more child runs are created for that worker.
     ForgetWorker {
         /// Worker name.
         worker: String,
     },
-    /// Pairs a run with the occurrences that it needs, and releases it if their runs have finished.
+    /// Records which upstream occurrences a run depends on. If the runs of these occurrences have finished, the run stops waiting for them.
     Release {
-        /// Run with unmet needs.
+        /// Run that waits for upstream runs.
         run: RunId,
-        /// Generation of its task that the leader saw.
+        /// Generation that the run's task had when the leader prepared the command.
         generation: u64,
-        /// Scheduled time of the run before jitter; absent if the search gave up.
+        /// The run's scheduled time before jitter was added. `None` if the leader could not compute that time.
         time_before_jitter: Option<Timestamp>,
-        /// One item for each of its needs.
+        /// One item for each upstream task that the run depends on.
         needed: Vec<NeededOccurrence>,
     },
-    /// Closes a problem by hand. It opens again with its next cause.
+    /// Closes a problem at a user's request. The problem opens again the next time its cause occurs.
     DismissProblem(ProblemId),
-    /// Retries or dismisses the failed jobs of a queue, oldest first, in bounded steps.
+    /// Retries or dismisses the failed jobs of a queue, oldest first. One command handles only a limited number of jobs.
     SettleQueue {
         /// Namespace.
         namespace: String,
         /// Queue.
         queue: String,
-        /// Whether the jobs are retried.
+        /// If true, the jobs are retried. If false, they are dismissed.
         retry: bool,
-        /// Jobs that fail later stay, among them those that an earlier step has retried.
+        /// Cutoff time: jobs that fail after this time are left alone. This includes jobs that an earlier `SettleQueue` command retried and
+        /// that failed again.
         until: Timestamp,
     },
 }
@@ -542,7 +557,7 @@ impl Command {
         }
     }
 
-    /// Returns the stored task that a client's command changes or starts, if it names one.
+    /// Returns the existing task that a client's command changes or starts, or `None` if the command names no task.
     pub fn task(&self) -> Option<&TaskRef> {
         match self {
             Command::Update { task, .. }
@@ -564,7 +579,7 @@ impl Command {
 pub enum Reply {
     /// Accepted, without further data.
     Done,
-    /// Task after `Submit`, `Dequeue`, `Move`, `Pause`, `Resume`, `Update`, `SearchedAgain`.
+    /// Result of `Submit`, `Dequeue`, `Move`, `Pause`, `Resume`, `Update` and `SearchedAgain`: the task as the command left it.
     Task {
         /// Task id.
         id: TaskId,
@@ -576,12 +591,13 @@ pub enum Reply {
         next: NextRun,
         /// Generation of the definition.
         generation: u64,
-        /// Whether an `Update` has found the definition that it would have written.
+        /// Whether an `Update` changed nothing, because the new definition equals the stored definition.
         unchanged: bool,
-        /// After `Dequeue` or a rename: the tasks that depend on it, by name, or by id if they have none.
+        /// Tasks that depend on this task, filled in only after a `Dequeue` or a rename. Each entry is a task name, or the id of an unnamed
+        /// task.
         dependents: Vec<String>,
     },
-    /// Run after `Trigger`, `Retry`, `Cancel`, `Resolve`.
+    /// Result of `Trigger`, `Retry`, `Cancel` and `Resolve`: the affected run.
     Run {
         /// Run id; absent if the operation was spooled.
         run: Option<RunId>,
@@ -603,21 +619,21 @@ pub enum Reply {
         refused: u32,
         /// Number of occurrences recorded as missed.
         missed: u64,
-        /// Number of occurrences recorded as closed by a calendar.
+        /// Number of occurrences that were skipped because a calendar was closed.
         closed: u64,
     },
-    /// Result of `Assign`: the token of each item, or `None` if it was rejected.
+    /// Result of `Assign`. Contains the attempt token for each assignment, or `None` if that assignment was rejected.
     Assigned(Vec<Option<AttemptToken>>),
     /// Result of `Complete`, `Nack`, `NotStarted`.
     Completed {
-        /// Whether the token was current. If not, the report is flagged as stale.
+        /// Whether the reported attempt was still the run's current attempt. If not, the report is flagged as stale.
         current: bool,
     },
     /// Result of `SessionOpen`.
     Session {
         /// Session id.
         id: SessionId,
-        /// Log position of this opening.
+        /// Log position of this `SessionOpen` command.
         opened_at_position: AttemptToken,
         /// What the worker must do with each attempt it holds.
         dispositions: Vec<(RunId, AttemptToken, HeldAttemptAction)>,
@@ -628,7 +644,7 @@ pub enum Reply {
     Backfilled {
         /// Created runs, with their scheduled times.
         runs: Vec<(RunId, Timestamp)>,
-        /// Number of occurrences that have finished or have an unfinished run.
+        /// Number of occurrences that were skipped because they have already finished or still have an unfinished run.
         left_out: u64,
     },
     /// Result of `Configure`: all settings.
@@ -657,7 +673,7 @@ pub enum Reply {
 pub struct StoredReply {
     /// Call that was answered.
     pub call: Call,
-    /// [`CommandWithOrigin::content`] of the answered request.
+    /// Hash of the request that this reply belongs to; see [`CommandWithOrigin::content`].
     pub content: u64,
     /// Stored reply.
     pub reply: Reply,
@@ -667,7 +683,7 @@ impl StoredReply {
     /// Returns the reply if it belongs to the given call with the given content.
     ///
     /// # Errors
-    /// When the key was used for another request, whose reply would be misleading.
+    /// Fails if the request key was used for a different request, because that request's reply would mislead the caller.
     pub fn into_matching_reply(self, call: Call, content: u64) -> Result<Reply, Rejection> {
         let used_for = match (self.call == call, self.content == content) {
             (true, true) => return Ok(self.reply),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// A spooled operation.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SpoolOp {
-    /// Leader time at which it was accepted.
+    /// Time at which the operation was accepted, according to the leader's clock.
     pub accepted_at: Timestamp,
     /// Caller.
     pub principal: String,
@@ -50,7 +50,7 @@ impl SpoolAction {
         }
     }
 
-    /// Returns the action's name in API and command line.
+    /// Returns the action's name as it appears in the API and on the command line.
     pub fn kind(&self) -> &'static str {
         match self {
             SpoolAction::Enqueue(_) => "enqueue",
@@ -63,9 +63,10 @@ impl SpoolAction {
 /// One operation of [`super::Command::Drain`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SpoolReleaseItem {
-    /// Number in the spool.
+    /// Sequence number of the operation in the spool.
     pub seq: u64,
-    /// Generation of the task from which the leader computed `next`. An `enqueue` stays in the spool if the task has changed since.
+    /// Generation that the task had when the leader computed `next`. If the task has changed since, an `enqueue` operation stays in the
+    /// spool.
     pub generation: u64,
     /// Recomputed next run time, for an `enqueue`.
     pub next: NextRun,

@@ -1,5 +1,5 @@
-//! What a downstream task keeps of an ended upstream run, until it has created its own run. The data is copied, because retention may
-//! delete the upstream run first. The rules are in [`crate::apply`].
+//! Data about an ended upstream run, which a downstream task keeps until it has created its own run. The data is copied, because retention
+//! may delete the upstream run first. The rules are in [`crate::apply`].
 
 use crate::run::RunOrigin;
 use crate::time::Timestamp;
@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 /// An entry of [`TaskStatus::to_follow`](crate::task::TaskStatus::to_follow).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FollowedRun {
-    /// Origin of the downstream run. Absent for a task that runs once: its only entry collects the results of all upstream tasks.
+    /// Origin of the downstream run. `None` if the downstream task runs only once. Such a task has a single `FollowedRun`, which collects
+    /// the results of all its upstream tasks.
     pub origin: Option<RunOrigin>,
-    /// When the upstream run ended, by leader time. The downstream task is due then.
+    /// Time at which the upstream run ended, according to the leader's clock. The downstream task becomes due at this time.
     pub ended_at: Timestamp,
     /// Parameters of the upstream run.
     pub params: Vec<(String, String)>,
@@ -19,13 +20,15 @@ pub struct FollowedRun {
 }
 
 impl FollowedRun {
-    /// Whether a backfill began the chain. Then the downstream task waits for the end of a pause, and is never too late.
+    /// Whether this chain of dependent runs was started by a backfill. If so, the downstream run is never skipped for being late, and if
+    /// its task is paused, it waits until the pause ends.
     pub fn is_backfill(&self) -> bool {
         self.origin.as_ref().is_some_and(RunOrigin::is_backfill)
     }
 
-    /// Returns the scheduled time of the downstream run. In a backfill that is the past occurrence. Otherwise it is the end of this run,
-    /// whose duration is no lateness of the downstream task and does not count towards its deadline.
+    /// Returns the scheduled time for the downstream run. In a backfill, this is the time of the past occurrence. Otherwise it is the time
+    /// at which the upstream run ended, so that the upstream run's duration neither makes the downstream run late nor counts towards its
+    /// deadline.
     pub fn downstream_scheduled_at(&self) -> Timestamp {
         match self.origin {
             Some(RunOrigin::After { scheduled_at, is_backfill: true, .. }) => scheduled_at,

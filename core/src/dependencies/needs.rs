@@ -1,11 +1,12 @@
 //! Runs that wait for runs of other tasks (the policy `needs`).
 //!
-//! A run for the time T needs, of each named task, the run of its newest occurrence at or before T. The leader computes these pairs
-//! ([`plan_release`]). `apply` stores them, and releases the run once the needed runs have finished.
+//! A run that is scheduled for time T waits for one run of each upstream task: the run for that task's latest occurrence at or before T.
+//! Finding these occurrences is called pairing, and the leader does it ([`plan_release`]). `apply` stores the pairs, and releases the
+//! waiting run once the upstream runs have finished.
 //!
-//! Needs are independent of the overlap queue: a deferred run is paired and released like any other, and keeps its place. A run is
-//! [`Needing`] only once its needs are the next obstacle. Tasks name each other, so a task that is enqueued again under its name is needed
-//! again.
+//! Needs are independent of the overlap queue. A run that is deferred behind another run is paired and released as usual, and keeps its
+//! place in the queue. A run enters the state [`Needing`] only when its needs are the next thing that blocks it. Upstream tasks are
+//! referenced by name, so if a task is enqueued again under the same name, the dependency applies to the new task.
 
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
@@ -22,28 +23,30 @@ use crate::task::{
 };
 use crate::time::Timestamp;
 
-/// Maximum number of runs to read from each index for one occurrence. The search skips only manual runs of the same millisecond.
+/// Maximum number of runs to read from each index when looking up the run for an occurrence. A small limit is enough, because the search
+/// only has to skip manual runs that are scheduled for the same millisecond.
 const RUNS_PER_INSTANT_MAX: usize = 16;
 
 impl Run {
-    /// Whether the run has needs and was not released.
+    /// Whether the run still waits for at least one upstream run.
     pub fn has_unmet_needs(&self) -> bool {
         self.needs.iter().any(|need| need.met_by.is_none())
     }
 
-    /// Whether the next occurrence of its task ends the wait for its needs.
+    /// Whether the run waits for its upstream runs only until the next occurrence of its own task is due.
     pub(crate) fn waits_until_next_occurrence(&self) -> bool {
         self.origin.is_scheduled() && (self.policy.finish_within_ms.is_none() || self.tries_before.is_some())
     }
 }
 
-/// Returns the scheduled time of the occurrence that a run needs. `at` is the run's time before jitter.
+/// Returns the scheduled time of the upstream occurrence that a run depends on. `at` is the downstream run's scheduled time before jitter
+/// was added.
 pub fn pair(at: Timestamp, needed: &Occurrences<'_>) -> Option<Timestamp> {
     let found = needed.latest_by_time_before_jitter(at);
     found.filter(|_| !needed.hit_step_limit())
 }
 
-/// The leader's inputs for pairing, besides the tables.
+/// Data that the leader needs, in addition to the tables, to match runs with their upstream occurrences.
 pub struct PairingInputs<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
@@ -52,10 +55,10 @@ pub struct PairingInputs<'a> {
 }
 
 impl PairingInputs<'_> {
-    /// Describes the occurrences that a run of a task for the time `at` would need.
+    /// Describes the upstream occurrences that a run of the task `own` would depend on, if the run were scheduled for `at`.
     ///
     /// # Errors
-    /// When the tables cannot be read.
+    /// Fails if the tables cannot be read.
     pub fn describe_pairs(
         &mut self,
         view: &impl View,
@@ -74,7 +77,7 @@ impl PairingInputs<'_> {
         Ok((!pairs.is_empty()).then(|| pairs.join(" and ")))
     }
 
-    /// Returns the time that an occurrence of a task has before jitter, if the search succeeds.
+    /// Returns the time that the task's occurrence `at` had before jitter was added, or `None` if the search for that time fails.
     fn time_before_jitter(
         &mut self,
         (task, status): (&Task, &TaskStatus),
@@ -89,7 +92,8 @@ impl PairingInputs<'_> {
         Ok(catch_panic(search).flatten())
     }
 
-    /// Returns the occurrence of a task that a run needs. `at` is the run's time before jitter.
+    /// Returns the occurrence of the upstream `task` that a run depends on. `at` is the downstream run's scheduled time before jitter was
+    /// added.
     fn find_occurrence(
         &mut self,
         view: &impl View,
@@ -113,10 +117,11 @@ impl PairingInputs<'_> {
     }
 }
 
-/// Returns the `Release` of a run, if it would change anything: pair the run, release it, or fail it.
+/// Builds the `Release` command for a run that waits for upstream runs. The command records the run's upstream occurrences, ends its wait,
+/// or fails it. Returns `None` if the command would change nothing.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn plan_release(
     view: &impl View,
     inputs: &mut PairingInputs<'_>,
@@ -148,18 +153,19 @@ pub(crate) fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, Ta
     Ok(task.zip(read_record(view, &Key::Status(id))?))
 }
 
-/// Returns the tasks that need the task with a name, also after that one was dequeued.
+/// Returns the tasks that list `name` in their `needs` policy, even if the task with that name has been dequeued.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn needing_tasks(view: &impl View, namespace: &str, name: &str) -> Result<Vec<TaskId>, StorageFault> {
     keys::NeededBy::with(namespace).with(name).ids(view, limits::DEPENDENTS_MAX as usize)
 }
 
-/// Returns the runs that have met a run's needs or, before its release, those of the needed occurrences that exist.
+/// Returns the upstream runs that `run` depends on. If `run` no longer waits, these are the runs that satisfied its dependencies. If it
+/// still waits, they are the runs that exist so far for the required upstream occurrences.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn needed_runs(view: &impl View, run: &Run) -> Result<Vec<RunId>, StorageFault> {
     let find = |need: &Need| match need.met_by {
         Some(number) => Ok((number > 0).then(|| RunId::new(need.task, number))),
@@ -168,7 +174,7 @@ pub fn needed_runs(view: &impl View, run: &Run) -> Result<Vec<RunId>, StorageFau
     run.needs.iter().map(find).filter_map(Result::transpose).collect()
 }
 
-/// Returns the newest run of a needed occurrence.
+/// Returns the newest run for the upstream occurrence that `need` refers to.
 fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> {
     let Some(at) = need.at else { return Ok(None) };
     let mut ids = Vec::new();
@@ -187,18 +193,18 @@ fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> 
     Ok(None)
 }
 
-/// What has become of one need.
+/// Current state of a run's dependency on one upstream task.
 pub(crate) struct NeedState<'a> {
     pub(crate) name: &'a str,
     pub(crate) need: Need,
-    /// Status of the needed task; absent unless it is a recurring task that was not dequeued.
+    /// Status of the upstream task. `None` if that task does not exist, is not recurring, or was dequeued.
     pub(crate) status: Option<TaskStatus>,
     pub(crate) run: Option<Run>,
-    /// Whether the occurrence has finished, and its run is deleted.
+    /// Whether the upstream occurrence has finished, but its run has since been deleted.
     is_forgotten: bool,
 }
 
-/// Reads the needs of a run that waits. `status` is that of its own task.
+/// Reads the state of each upstream dependency of a waiting run. `status` belongs to the waiting run's own task.
 pub(crate) fn read_need_states<'a>(
     view: &impl View,
     run: &Run,
@@ -234,10 +240,10 @@ impl NeedState<'_> {
         NeedSummary(self.name.to_owned(), progress)
     }
 
-    /// Returns the commands that repair a need which time alone does not meet.
+    /// Returns the `schedcli` commands that a user can run to satisfy this dependency, if waiting alone will not satisfy it.
     fn repair(&self) -> Option<String> {
         let (status, at) = (self.status.as_ref().filter(|_| !self.is_met())?, self.need.at?);
-        // An id needs no quotes and no namespace.
+        // Refer to the task by id if its name would need shell quotes or a namespace option.
         let is_plain = self.name.starts_with(char::is_alphanumeric)
             && self.name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
         let task = if is_plain && status.namespace == DEFAULT_NAMESPACE {
@@ -245,7 +251,8 @@ impl NeedState<'_> {
         } else {
             self.need.task.to_string()
         };
-        // Front ends rewrite instants that end with Z for people, in a form that flags do not take.
+        // Write `+00:00` instead of `Z`, because front ends convert timestamps that end in `Z` to a human-readable form that command line
+        // flags do not accept.
         let time = at.to_string().replace('Z', "+00:00");
         let is_ahead = status.next != NextRun::Never
             && status.last_scheduled < Some(at)
@@ -263,7 +270,8 @@ impl NeedState<'_> {
     }
 }
 
-/// Adds the needs of a run that waits for them, their repairs, and the end of the wait.
+/// If `run` waits for upstream runs, appends an explanation to `lines`: what the run waits for, when it gives up, and which commands would
+/// unblock it.
 pub(crate) fn explain_wait(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     let status = read_record::<TaskStatus>(view, &Key::Status(run.id.task))?;
     let Some(status) = status.filter(|_| run.has_unmet_needs() && !run.state.is_terminal()) else {

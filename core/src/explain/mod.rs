@@ -1,7 +1,7 @@
 //! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
 //!
-//! The sentences are made here so that all front ends show the same. They are never stored. Facts that need time zone data come from the
-//! caller, as [`NextOccurrenceFacts`].
+//! The sentences are made here so that all front ends show the same text. They are never stored. Facts that need time zone data come from
+//! the caller, as [`NextOccurrenceFacts`].
 
 pub mod wording;
 
@@ -28,34 +28,37 @@ use crate::workers::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 
 /// Maximum number of runs and ledger lines to describe.
 const DESCRIBED_ITEMS_MAX: usize = 10;
-/// Newest operations of the spool that are searched for a task's dequeue. The spool has no index by task.
+/// How many of the newest spooled operations to examine when checking whether a task is about to be dequeued. The search is limited because
+/// the spool has no index by task.
 const SEARCHED_SPOOL_OPERATIONS_MAX: usize = 1000;
-/// Maximum number of workers to name.
+/// Maximum number of workers that an explanation lists by name.
 const NAMED_WORKERS_MAX: usize = 3;
 /// Maximum number of workers to read.
 const WORKERS_MAX: usize = 100_000;
-/// Maximum number of lines to repeat of a failed attempt's output. `schedcli logs` has all of it.
+/// Maximum number of output lines to quote from a failed attempt. `schedcli logs` shows the full output.
 const OUTPUT_LINES_MAX: usize = 5;
-/// Maximum length of such a line, in characters.
+/// Maximum length of a quoted output line, in characters.
 const OUTPUT_CHARS_MAX: usize = 200;
 
-/// Facts about the next occurrence that depend on time zone data, so that the caller looks them up.
+/// Facts about a task's next occurrence. The caller supplies them, because they depend on time zone data, which is not in the tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NextOccurrenceFacts {
     /// Next run time of a paused task.
     pub after_pause: Option<NextRun>,
-    /// Calendar that closes the next occurrence, and the end of the closed time.
+    /// If a calendar is closed at the next occurrence: the calendar's name and the time at which it opens again.
     pub closed: Option<(String, Timestamp)>,
-    /// Next occurrence that no calendar closes.
+    /// The next occurrence at which all calendars are open.
     pub open: Option<NextRun>,
-    /// Calendars that close nothing after the next occurrence, or only soon after it, each with its last closed time.
+    /// Calendars that are running out of dates, each with the last time at which it is closed. A calendar is listed if that time is before
+    /// the task's next occurrence, or only shortly after the occurrence.
     pub over: Vec<(String, Timestamp)>,
-    /// Occurrences that the next run needs, in words ([`crate::dependencies::needs::PairingInputs::describe_pairs`]).
+    /// Description of the upstream occurrences that the next run depends on
+    /// ([`crate::dependencies::needs::PairingInputs::describe_pairs`]).
     pub needs: Option<String>,
 }
 
 impl NextOccurrenceFacts {
-    /// Looks up the facts for a task.
+    /// Works out how a task's pause and calendars affect its next occurrence.
     pub fn compute(status: &TaskStatus, occurrences: &mut Occurrences<'_>) -> Self {
         let next = next_after_pause(status, occurrences);
         let after_pause = status.pause.is_some().then_some(next);
@@ -81,7 +84,7 @@ impl NextOccurrenceFacts {
 /// Explains a task. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn explain_task(
     view: &impl View,
     id: TaskId,
@@ -111,10 +114,10 @@ pub fn explain_task(
     Ok(Some(lines))
 }
 
-/// Whether a task is RUNNING, but no worker has any of its runs. People see it as WAITING.
+/// Whether a task is RUNNING although none of its runs is assigned to a worker. Such a task is displayed as WAITING.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn is_waiting(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
     for number in &status.live {
         let run: Option<Run> = read_record(view, &Key::Run(RunId::new(id, *number)))?;
@@ -125,7 +128,7 @@ pub fn is_waiting(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<b
     Ok(status.state == TaskState::Running)
 }
 
-/// Adds the obstacles that keep a task from being fired.
+/// Appends sentences to `lines` that say what prevents the task from starting new runs.
 fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     if status.state.is_ended() {
         if let Some(reason) = &status.fail_reason {
@@ -180,14 +183,14 @@ fn is_dequeue_spooled(view: &impl View, id: TaskId) -> Result<bool, StorageFault
     Ok(false)
 }
 
-/// Adds the next due time, and what could change it.
+/// Appends sentences to `lines` that say when the task is next due, and what could change that.
 fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &mut Vec<String>) {
     if status.state.is_ended() {
         return;
     }
     let only_resumed = status.pause.as_ref().is_some_and(|pause| pause.until.is_none());
     match ahead.after_pause.unwrap_or(status.next) {
-        // The pause is explained already.
+        // Add nothing for a pause without an end time, because `explain_blockers` has already described the pause.
         _ if only_resumed => {}
         NextRun::At(at) => lines.push(format!("It is next due at {at}.")),
         NextRun::GaveUp { retry_at, .. } => {
@@ -262,7 +265,7 @@ fn explain_calendars(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &m
     }
 }
 
-/// Adds the newest ledger lines.
+/// Appends sentences about the task's history to `lines`: its newest ledger lines, its run counts, and its last failure.
 fn explain_history(
     view: &impl View,
     id: TaskId,
@@ -311,7 +314,8 @@ fn explain_ledger_line(fact: LedgerLineContent) -> String {
     }
 }
 
-/// Returns the newest run that has ended or was lost, unless it finished, or is among the live ones.
+/// Returns the failed or lost run to mention when explaining a task. This is the newest such run, provided that no later run has succeeded.
+/// Runs that the task still lists as live are left out.
 fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Option<RunId>, StorageFault> {
     let newest = |outcome| -> Result<Option<u64>, StorageFault> {
         let (from, to) = keys::EndedOfTask::with(id).with(outcome).all();
@@ -321,7 +325,8 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
     let lost = status.lost.last().copied().filter(|number| !status.live.contains(number));
     let failed = newest(RunOutcome::Failed)?.max(lost);
     let is_last = failed > newest(RunOutcome::Finished)?;
-    // A backfill may have ended since the failure.
+    // A task can still count as failing after a newer run has succeeded, because that run may only be a backfill. In that case, fall back
+    // to the run that marked the task as failing.
     let failing = status.recent.failing_since.map(|_| status.recent.health_run);
     let failing = failing.filter(|number| *number > 0 && !status.live.contains(number));
     Ok(failed.filter(|_| is_last).or(failing).map(|number| RunId { task: id, number }))
@@ -330,7 +335,7 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
 /// Explains a run. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, StorageFault> {
     let Some(run) = read_record::<Run>(view, &Key::Run(id))? else {
         return Ok(None);
@@ -430,7 +435,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     Ok(Some(lines))
 }
 
-/// Adds the first children that have not finished.
+/// Appends a sentence to `lines` for each child run that has not finished successfully, up to `DESCRIBED_ITEMS_MAX` children.
 fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     let children = parent.children.unwrap_or_default();
     if !parent.state.is_terminal() {
@@ -556,12 +561,13 @@ fn join_names(names: &[&str]) -> String {
     if more > 0 { format!("{first} and {more} more") } else { first }
 }
 
-/// Returns a remark to append to a sentence, or an empty string if the remark is empty.
+/// Wraps a remark in parentheses, with a leading space. Returns an empty string if the remark is empty.
 fn in_parentheses(remark: &str) -> String {
     if remark.is_empty() { String::new() } else { format!(" ({remark})") }
 }
 
-/// Returns a run's requirements for a worker, to follow the words "a worker": ` of queue images with gpu=yes`. Empty if any worker will do.
+/// Describes which workers can take a run, as text to append to "a worker". Example: ` of queue images with gpu=yes`. The text is empty if
+/// any worker will do.
 pub fn describe_worker_requirements(run: &Run) -> String {
     if let Some(worker) = run.required_worker() {
         return format!(" named {worker}");

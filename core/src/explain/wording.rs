@@ -1,4 +1,4 @@
-//! The English for stored [reasons](crate::run::reason) and [reports](crate::alerts::report).
+//! Produces the English text for stored [reasons](crate::run::reason) and [reports](crate::alerts::report).
 //!
 //! Nothing from this module is stored, so a release may reword all of it. Instants are written in RFC 3339 and UTC. The node does not know
 //! its reader's time zone, so front ends convert them with [`rewrite_instants`](crate::time::rewrite_instants).
@@ -119,7 +119,7 @@ fn count_workers(count: u32) -> String {
     format!("{count} worker{}", if count == 1 { "" } else { "s" })
 }
 
-/// For example: `1 of 3 workers finished, 2 failed`.
+/// Formats the counts of child runs, for example as `1 of 3 workers finished, 2 failed`.
 impl Display for Children {
     fn fmt(&self, f: &mut Formatter) -> Result {
         write!(f, "{} of {} finished", self.finished, count_workers(self.total))?;
@@ -144,7 +144,7 @@ impl Display for WorkerAbsence {
     }
 }
 
-/// A phrase that can follow the words "it needs".
+/// Formats the dependency as a phrase that can follow the words "it needs".
 impl Display for NeedSummary {
     fn fmt(&self, f: &mut Formatter) -> Result {
         use NeedProgress::*;
@@ -161,7 +161,7 @@ impl Display for NeedSummary {
     }
 }
 
-/// Returns a value after its prefix, or an empty string if there is no value.
+/// Returns `prefix` followed by `value`, or an empty string if `value` is `None`.
 fn prefixed(prefix: &str, value: Option<impl Display>) -> String {
     value.map(|value| format!("{prefix}{value}")).unwrap_or_default()
 }
@@ -230,13 +230,13 @@ impl Display for SpoolFailure {
 }
 
 impl MissedRange {
-    /// Returns why the occurrences were missed, and says so if there are more than were counted.
+    /// Returns a text that explains why the occurrences were missed. If `count` is only a lower bound, the text says so.
     pub fn explanation(&self) -> String {
         format!("{}{}", if self.is_count_exact { "" } else { "at least this many; " }, self.reason)
     }
 }
 
-/// The rest of a sentence that begins with the name of the task.
+/// Formats the summary as a sentence without its subject. The caller puts the task's name in front.
 impl Display for RunSummary {
     fn fmt(&self, f: &mut Formatter) -> Result {
         let verb = match self.state {
@@ -255,7 +255,7 @@ impl Display for RunSummary {
     }
 }
 
-/// The rest of a sentence that begins with the name of the task, queue or receiver.
+/// Formats the incident as a sentence without its subject. The caller puts the name of the task, queue or receiver in front.
 impl Display for Incident {
     fn fmt(&self, f: &mut Formatter) -> Result {
         use Incident::*;
@@ -292,7 +292,7 @@ impl Display for Incident {
 }
 
 impl Report {
-    /// Returns what people call the task, queue or receiver. It is empty for an alarm.
+    /// Returns the display name of the task, queue or receiver that the report is about. The name is empty for an alarm.
     pub fn subject(&self) -> String {
         match self.queue.as_deref() {
             Some("") => "Tasks without a name".to_owned(),
@@ -308,7 +308,7 @@ impl Report {
         }
     }
 
-    /// Returns what has happened, in words that follow the [subject](Self::subject).
+    /// Describes what has happened. The text continues a sentence that begins with the [subject](Self::subject).
     pub fn message(&self) -> String {
         let lead = match self.queue_failures {
             0 => String::new(),
@@ -319,7 +319,7 @@ impl Report {
         format!("{lead}{}{farewell}", self.incident)
     }
 
-    /// Returns subject and message.
+    /// Joins the report's subject and message into one sentence.
     pub fn sentence(&self) -> String {
         format!("{} {}", self.subject(), self.message()).trim_start().to_owned()
     }

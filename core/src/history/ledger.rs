@@ -1,7 +1,8 @@
-//! The ledger of a task: what happened that no run records.
+//! A task's ledger records the events that are not stored in any run, such as missed occurrences.
 //!
 //! Each occurrence leaves a run or a ledger line, so an operator can always find out why a task did not start. One line can stand for many
-//! occurrences, which keeps a long outage cheap. A task keeps only its newest lines; [`crate::history::outcomes`] reach further back.
+//! occurrences, which keeps a long outage cheap. A task keeps only its newest lines; the records in [`crate::history::outcomes`] reach
+//! further back.
 
 use crate::ids::{AttemptToken, RunId};
 use crate::run::reason::NoRunReason;
@@ -9,10 +10,11 @@ use crate::run::{LostRunOutcome, Verdict};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A ledger line: an occurrence that got no run, or an event after the regular end of a run.
+/// One line of a task's ledger. It records either an occurrence for which no run was created, or an event that happened after a run's
+/// regular end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LedgerLine {
-    /// Leader time at which it was written.
+    /// Time at which the line was written, according to the leader's clock.
     pub at: Timestamp,
     /// Content.
     pub fact: LedgerLineContent,
@@ -21,7 +23,7 @@ pub struct LedgerLine {
 /// Content of a [`LedgerLine`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LedgerLineContent {
-    /// Occurrences that were later than the grace period, or dropped by the missed-run policy.
+    /// Occurrences that got no run, because they were overdue by more than the grace period or the missed-run policy dropped them.
     Missed(MissedRange),
     /// An occurrence that was skipped on purpose.
     Skipped {
@@ -32,9 +34,11 @@ pub enum LedgerLineContent {
     },
     /// A spooled operation that failed.
     DrainFailed(SpoolFailure),
-    /// Consecutive occurrences skipped because of a calendar. The line is extended while they continue.
+    /// Consecutive occurrences that were skipped because a calendar was closed. If the next occurrence is skipped too, it is added to the
+    /// same line.
     Closed(CalendarSkippedRange),
-    /// A report of an attempt that had been given up. It may have overlapped with a later attempt.
+    /// A worker reported a result for an attempt that the cluster had already given up on. That attempt may have run at the same time as a
+    /// later attempt.
     StaleReport {
         /// Run.
         run: RunId,
@@ -45,7 +49,7 @@ pub enum LedgerLineContent {
         /// Reported verdict.
         verdict: Verdict,
     },
-    /// A lost run whose outcome an operator set.
+    /// An operator has set the outcome of a lost run.
     Resolved {
         /// Run.
         run: RunId,
@@ -59,7 +63,7 @@ pub enum LedgerLineContent {
 /// Why an operation failed when it left the spool.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SpoolFailure {
-    /// The task of a dequeue was dequeued already.
+    /// A spooled dequeue failed, because the task had already been dequeued.
     Dequeue,
     /// A manual run could not be created.
     Run(NoRunReason),
@@ -87,7 +91,7 @@ pub struct MissedRange {
     pub last: Timestamp,
     /// Number of occurrences.
     pub count: u64,
-    /// Whether `count` includes all of them. Counting stops at a limit.
+    /// Whether `count` is exact. If false, counting stopped at a limit, and `count` is a lower bound.
     pub is_count_exact: bool,
     /// Reason.
     pub reason: NoRunReason,

@@ -1,7 +1,8 @@
 //! Totals of each minute, for charts of the past.
 //!
-//! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata). With the first entry of a later minute,
-//! they become a record of their own. The leader proposes an entry in each minute, so a minute without a record had no leader.
+//! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata). When the first log entry of a later
+//! minute is applied, the totals are moved into a separate record. The leader proposes at least one entry per minute, so a missing record
+//! means that the cluster had no leader during that minute.
 
 use crate::run::RunState;
 use crate::time::Timestamp;
@@ -9,14 +10,14 @@ use serde::{Deserialize, Serialize};
 
 /// Length of a minute.
 pub const MINUTE_MS: i64 = 60_000;
-/// How long records are kept: a week, for comparison with the same day of the week before.
+/// How long the per-minute totals are kept. A week allows a day to be compared with the same weekday one week earlier.
 pub const RETENTION_MS: i64 = 7 * 86_400_000;
-/// Upper bounds of the lateness buckets, in milliseconds. One more bucket has no bound.
+/// Upper bounds, in milliseconds, of the histogram buckets that count how late runs start. An extra last bucket takes all larger values.
 pub const LATENESS_BOUNDS_MS: [u64; 14] = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 15_000, 60_000];
 /// Number of lateness buckets.
 pub const LATENESS_BUCKETS: usize = LATENESS_BOUNDS_MS.len() + 1;
 
-/// Returns the bucket for a lateness.
+/// Returns the index of the histogram bucket for a run that started `late_ms` late.
 pub fn lateness_bucket(late_ms: u64) -> usize {
     LATENESS_BOUNDS_MS.partition_point(|bound| *bound < late_ms)
 }
@@ -30,7 +31,7 @@ pub fn start_of_minute(at: Timestamp) -> Timestamp {
 /// Totals of one minute.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MinuteTotals {
-    /// Runs that were assigned to a worker for the first time, by how late they were.
+    /// Number of runs that were assigned to a worker for the first time, as a histogram of how late they were.
     pub started: [u32; LATENESS_BUCKETS],
     /// Runs that finished.
     pub finished: u32,
@@ -45,7 +46,7 @@ pub struct MinuteTotals {
 }
 
 impl MinuteTotals {
-    /// Counts the first assignment of a run.
+    /// Counts a run as started. Called when the run is first assigned to a worker.
     pub(crate) fn count_run_start(&mut self, late_ms: i64) {
         let bucket = lateness_bucket(u64::try_from(late_ms).unwrap_or(0));
         self.started[bucket] = self.started[bucket].saturating_add(1);

@@ -1,11 +1,12 @@
-//! The outcome of each occurrence of a task that recurs by time. It outlives runs and ledger lines.
+//! Stores the outcome of each occurrence of a task with a recurring schedule. Outcomes are kept longer than runs and ledger lines.
 //!
-//! Evenly spaced occurrences with the same outcome share a span, so a regular task needs one span for each change of its outcome. At worst,
-//! an occurrence a minute takes 10 bytes, or less than 6 MB in 400 days. A record holds the spans up to the instant in its key. The newest
-//! has the key [`Timestamp::MAX`], so that the end of a run finds it without a scan.
+//! Evenly spaced occurrences with the same outcome are stored as one *span*, so a regular task needs a new span only when its outcome
+//! changes. In the worst case, an occurrence takes 10 bytes, so a task that runs every minute takes less than 6 MB in 400 days. Each record
+//! holds the spans up to the timestamp in its key. The newest record has the key [`Timestamp::MAX`], so that it can be found without a scan
+//! when a run ends.
 //!
-//! `apply` knows only the first and the last of several missed or closed occurrences. Such a *range* has a record of its own, and the
-//! outcome of a single occurrence takes precedence over it.
+//! If several occurrences in a row are missed, or skipped because of a calendar, `apply` knows only the times of the first and the last.
+//! Such a *range* is stored in a separate record. If an occurrence inside a range also has its own outcome, that outcome takes precedence.
 
 use crate::error::StorageFault;
 use crate::ids::TaskId;
@@ -14,7 +15,8 @@ use crate::task::OccurrenceOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Records of spans, and of ranges, that one list reads: with the most spans in each, half a MiB on the wire.
+/// Maximum number of records that `list_outcomes` reads, applied separately to span records and range records. If every record is full, the
+/// reply takes half a MiB.
 const LISTED_RECORDS_MAX: usize = 256;
 
 /// Occurrences with the same outcome.
@@ -26,11 +28,11 @@ pub struct Span {
     pub last: Timestamp,
     /// Number of occurrences.
     pub count: u64,
-    /// Outcome of each.
+    /// Outcome that all these occurrences share.
     pub outcome: OccurrenceOutcome,
 }
 
-/// These methods are for evenly spaced occurrences.
+/// These methods assume that the span's occurrences are evenly spaced.
 impl Span {
     fn step_ms(&self) -> i64 {
         let steps = i64::try_from(self.count.saturating_sub(1)).unwrap_or(i64::MAX);
@@ -55,7 +57,8 @@ impl Span {
         [self.within(self.first, from.plus_millis(-1)), self.within(to.plus_millis(1), self.last)]
     }
 
-    /// Appends a later span if it continues this one. Returns whether it does.
+    /// Extends this span with `next` if both have the same outcome and the occurrences stay evenly spaced. Returns whether the span was
+    /// extended.
     pub(crate) fn append(&mut self, next: &Self) -> bool {
         let keeps_step = |span: &Self| span.count == 1 || span.step_ms() == next.first.millis_since(self.last);
         let continues = self.outcome == next.outcome && keeps_step(self) && keeps_step(next);
@@ -67,17 +70,19 @@ impl Span {
     }
 }
 
-/// Ascending spans, as they are stored.
+/// The stored form of a list of spans, sorted by time. A span is a series of occurrences with the same outcome.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OutcomeRecord {
-    /// Leader time of the last change. Its age counts from here, so a backfill of old days is remembered as long as others.
+    /// Time of the last change, according to the leader's clock. The record's age is measured from this time, so outcomes from a backfill
+    /// of old dates are kept as long as other outcomes.
     pub written_at: Timestamp,
-    /// Distance from the span before and length, in milliseconds, count, and outcome. Small numbers take few bytes.
+    /// One tuple per span: the gap since the previous span (ms), the span's length (ms), the number of occurrences, and the outcome. Times
+    /// are stored as differences, because small numbers take fewer bytes.
     spans: Vec<(i64, i64, u64, OccurrenceOutcome)>,
 }
 
 impl OutcomeRecord {
-    /// Packs ascending spans.
+    /// Creates a record from spans that are sorted by time.
     pub fn new(written_at: Timestamp, spans: &[Span]) -> Self {
         let mut end = Timestamp::EPOCH;
         let pack = |span: &Span| {
@@ -104,7 +109,8 @@ fn decode((key, value): &Pair) -> Result<(Timestamp, OutcomeRecord), StorageFaul
     Ok((until, decode_record(Table::Outcomes, key, value)?))
 }
 
-/// Returns the first record of spans or of a range that reaches `at`, with the instant in its key.
+/// Returns the task's first outcome record that ends at or after `at`, together with the end time from the record's key. `is_range` selects
+/// range records instead of span records.
 pub(crate) fn find_record(
     view: &impl View,
     task: TaskId,
@@ -122,11 +128,11 @@ pub(crate) fn find_record(
     view.scan(Table::Outcomes, &from, &to, 1)?.first().map(decode).transpose()
 }
 
-/// Returns the outcome of the occurrence at `scheduled_at`, which includes the jitter. `None` if it has none, or is forgotten. While it
-/// runs again, it keeps its earlier outcome.
+/// Returns the outcome of the occurrence at `scheduled_at`, a time that includes jitter. Returns `None` if the occurrence has no outcome,
+/// or if the outcome is no longer stored. An occurrence that is being run again keeps its earlier outcome in the meantime.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn outcome_at(
     view: &impl View,
     task: TaskId,
@@ -143,12 +149,12 @@ pub fn outcome_at(
     Ok(found.map(|span| span.outcome))
 }
 
-/// The newest outcomes of a task up to an instant.
+/// The outcomes of a task's newest occurrences at or before a given time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OutcomeList {
-    /// Evenly spaced occurrences, ascending.
+    /// Series of evenly spaced occurrences, oldest first.
     pub spans: Vec<Span>,
-    /// Ranges, ascending. Their counts leave out the occurrences that are in `spans`.
+    /// Ranges of missed or skipped occurrences, sorted by time. A range's count excludes the occurrences that also appear in `spans`.
     pub ranges: Vec<Span>,
     /// Whether older outcomes may be missing from this list.
     pub is_cut: bool,
@@ -157,7 +163,7 @@ pub struct OutcomeList {
 /// Lists the newest outcomes of occurrences at or before `until`.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn list_outcomes(view: &impl View, task: TaskId, until: Timestamp) -> Result<OutcomeList, StorageFault> {
     let mut list = OutcomeList::default();
     for (is_range, spans) in [(false, &mut list.spans), (true, &mut list.ranges)] {

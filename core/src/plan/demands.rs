@@ -1,4 +1,4 @@
-//! What a run demands of its worker.
+//! Requirements that a worker must meet to take a run.
 
 use crate::access::AllowList;
 use crate::run::Run;
@@ -7,27 +7,28 @@ use crate::task::Placement;
 use crate::workers::session::{Session, serves_queue};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The demands of a run. All runs of one class of the ready list have the same.
+/// Requirements that a worker must meet to take a run. The ready list groups runs into classes, and all runs in a class have the same
+/// requirements.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WorkerRequirements {
-    /// Namespace, to which the worker must have access.
+    /// The namespace that the worker must have access to.
     pub namespace: String,
-    /// Queue whose workers alone may take the run.
+    /// If set, only workers that serve this queue may take the run.
     pub queue: Option<String>,
     /// Required and preferred labels.
     pub placement: Placement,
     /// Worker to avoid if another one is available.
     pub avoid: Option<String>,
-    /// The only worker that may take the run, if that is a child.
+    /// For a child run, the only worker that may take the run. `None` for other runs.
     pub worker: Option<String>,
-    /// Whether the run belongs to a backfill, which leaves the last free slot to others.
+    /// Whether the run belongs to a backfill. A backfill leaves the last free worker slot to other runs.
     pub is_backfill: bool,
-    /// Set if the run may have killed its workers.
+    /// How the run is kept apart from other runs. Set only if the run is suspected of having crashed its earlier workers.
     pub isolation: Option<Isolation>,
 }
 
 impl WorkerRequirements {
-    /// Returns the demands of a run.
+    /// Returns a run's requirements for its worker.
     pub fn from_run(run: &Run) -> Self {
         Self {
             avoid: run.worker_to_avoid().map(str::to_owned),
@@ -38,7 +39,7 @@ impl WorkerRequirements {
         }
     }
 
-    /// Returns the demands of a run that has had no attempt.
+    /// Returns the worker requirements of a run that has not been attempted yet.
     pub fn for_new_run(namespace: &str, queue: Option<&str>, placement: &Placement) -> Self {
         Self {
             namespace: namespace.to_owned(),
@@ -70,7 +71,8 @@ impl WorkerRequirements {
         self.allows_worker(&session.worker, &session.queues, (&session.labels, session.dedicated), &session.namespaces)
     }
 
-    /// Returns how far a worker is from the best one: the preferred labels that it lacks, then whether it is to be avoided.
+    /// Returns a sort key that ranks a worker for this run, where lower is better. The key consists of the number of preferred labels that
+    /// the worker lacks, and whether the run should avoid this worker.
     pub fn preference_penalty(&self, worker: &str, labels: &BTreeMap<String, String>) -> (usize, bool) {
         (self.placement.count_missing_preferred(labels), self.avoid.as_deref() == Some(worker))
     }

@@ -19,19 +19,22 @@ use crate::schedule::{
 use crate::task::{MissedRunPolicy, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Maximum shift of an occurrence after a data change: a year, if all days in between are closed.
+/// How far an occurrence can move when time zone data or calendars change. In the worst case, a calendar is closed for so long that the
+/// occurrence moves by a year.
 const OCCURRENCE_SHIFT_MS_MAX: i64 = 366 * 86_400_000;
-/// Delay before a search that reached its limit continues.
+/// If the search for a next run time hits its step limit, it is resumed after this delay.
 const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
-/// Maximum number of missed occurrences to count. Beyond it, the ledger says "at least", unless the task has a count of its own.
+/// Maximum number of missed occurrences to count. If there are more, the ledger says "at least". This maximum does not apply to a task that
+/// has a fixed total number of occurrences.
 const MISSED_COUNT_MAX: u64 = 10_000;
-/// Maximum number of closed occurrences in one `Fire`. The next one continues the same ledger line.
+/// Maximum number of occurrences that one `Fire` command skips because a calendar is closed. The next `Fire` adds any further skipped
+/// occurrences to the same line in the task's ledger.
 const CALENDAR_SKIPPED_COUNT_MAX: u64 = 1000;
 /// Computes the first run time of a new task.
 ///
 /// # Errors
-/// When the time is past and beyond the grace period (unless `late_ok`), when a calendar of the task closes it, or when the schedule has no
-/// future occurrence.
+/// Fails if the time is further in the past than the grace period allows (unless `late_ok` is set), if one of the task's calendars is
+/// closed at that time, or if the schedule has no future occurrence.
 pub fn first_run(
     schedule: &Schedule,
     occurrences: &Occurrences<'_>,
@@ -90,7 +93,7 @@ fn first_run_at(
     }
 }
 
-/// Converts a search result to the next run time in the task's record.
+/// Converts the result of a search for the next occurrence to the `NextRun` value that the task's record stores.
 pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
     match next {
         NextOccurrence::At(at) => NextRun::At(at),
@@ -107,8 +110,8 @@ pub fn run_time_on_resume(occurrences: &Occurrences<'_>, now: Timestamp) -> Next
     next_run(occurrences.first_from(now), now)
 }
 
-/// Recomputes the next run time of a task after time zones or calendars have changed. Returns the occurrence nearest to the old one, so
-/// that no occurrence is repeated or lost, or `None` if it is unchanged.
+/// Recomputes the next run time of a task after time zones or calendars have changed. Returns the occurrence nearest to the old run time,
+/// so that no occurrence is repeated or lost. Returns `None` if the run time is unchanged.
 pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) -> Option<NextRun> {
     let (NextRun::At(old), ScheduleKind::Periodic) = (status.next, status.kind) else {
         return None;
@@ -130,7 +133,7 @@ pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) ->
 }
 
 /// Computes the next run time of a recurring task after the cluster's time was set back: the first occurrence from now on. Returns `None`
-/// if it stays.
+/// if the next run time does not change.
 pub fn next_run_after_clock_reset(
     status: &TaskStatus,
     occurrences: &Occurrences<'_>,
@@ -142,33 +145,37 @@ pub fn next_run_after_clock_reset(
     }
 }
 
-/// Returns the occurrences that a pause suppressed, from the task's cursor to now. One-shot tasks have none: they run after the pause.
+/// Returns the occurrences that a paused task has missed, from its stored next run time until `now`. Returns `None` for a one-shot task,
+/// because such a task runs after the pause instead.
 pub fn missed_during_pause(status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<MissedRange> {
     missed_before(status, due, now, NoRunReason::Paused(status.pause.as_ref()?.note.clone()))
 }
 
-/// Whether a change of bounds or name keeps the task's due cursor, because `new` has that occurrence too.
+/// Whether an already due task keeps its stored next run time when its name or its schedule's bounds change. The time is kept only if it is
+/// also one of the occurrences in `new`.
 pub fn keeps_due_cursor(
     status: &TaskStatus,
     (stored, spec): (&TaskSpec, &TaskSpec),
     new: &Occurrences<'_>,
     now: Timestamp,
 ) -> bool {
-    // Another end in the past would add or drop occurrences that are due.
+    // If the old or the new end time lies in the past, the two must be equal. Otherwise the change would add or drop occurrences that are
+    // already due.
     let past_end = |spec: &TaskSpec| spec.bounds.until.filter(|until| *until < now);
     (&spec.schedule, spec.bounds.count, past_end(spec)) == (&stored.schedule, stored.bounds.count, past_end(stored))
         && status.state != TaskState::Spooled
         && matches!(status.next, NextRun::At(at) if at <= now && new.first_from(at) == NextOccurrence::At(at))
 }
 
-/// Returns the due occurrences of a task's old schedule, when it gets a new one that begins with `next`.
+/// Returns the occurrences of a task's old schedule that are still due when the schedule is replaced. `next` is the first run time of the
+/// new schedule.
 pub fn due_before_reschedule(
     status: &TaskStatus,
     old: &mut Occurrences<'_>,
     next: NextRun,
     now: Timestamp,
 ) -> Option<DueOccurrences> {
-    // An occurrence of both schedules at this instant belongs to the new one.
+    // If both schedules have an occurrence exactly at `now`, leave that occurrence to the new schedule.
     let to = now.plus_millis(i64::from(next != NextRun::At(now)));
     let range = match status.pause {
         Some(_) => missed_during_pause(status, old, to),
@@ -178,8 +185,9 @@ pub fn due_before_reschedule(
     range.map(|range| DueOccurrences { range, handled })
 }
 
-/// Returns the occurrences from the cursor of a recurring task to before `to`. Those of a task with a count are counted to the end of the
-/// search budget, because they use the count up. A task in the spool has none yet.
+/// Returns a recurring task's occurrences from its stored next run time up to, but not including, `to`. If the task is limited to a fixed
+/// number of occurrences, counting continues as far as the search budget allows, because missed occurrences count towards that number.
+/// Returns `None` for a task that is still in the spool.
 fn missed_before(
     status: &TaskStatus,
     due: &Occurrences<'_>,
@@ -206,7 +214,8 @@ fn missed_before(
     Some(MissedRange { first, last: if all { last } else { newest }, count, is_count_exact: all, reason })
 }
 
-/// Returns when a task runs next. For a paused one that is after the end of the pause, or never if only an operator ends it.
+/// Returns the task's next run time. For a paused task, this is the first run time after the pause, or `Never` if the pause has no end
+/// time.
 pub fn next_after_pause(status: &TaskStatus, due: &mut Occurrences<'_>) -> NextRun {
     let Some(pause) = &status.pause else { return status.next };
     let Some(until) = pause.until else {
@@ -226,10 +235,10 @@ pub fn next_after_pause(status: &TaskStatus, due: &mut Occurrences<'_>) -> NextR
     }
 }
 
-/// Computes the past occurrences to backfill, without those that a calendar closes.
+/// Computes the past occurrences to backfill. Occurrences at which a calendar is closed are left out.
 ///
 /// # Errors
-/// When the range is reversed, reaches into the future, or has no or too many occurrences.
+/// Fails if the range is reversed, reaches into the future, contains no occurrence, or contains too many occurrences.
 pub fn plan_backfill(
     occurrences: &Occurrences<'_>,
     from: Timestamp,
@@ -273,8 +282,9 @@ pub fn plan_backfill(
     Ok(times)
 }
 
-/// Ends the schedule after the last occurrence that the task's count allows, if that is before now. Returns the end, exclusive, of the
-/// occurrences that one `Fire` can count exactly.
+/// Applies the task's limit on its number of occurrences: if the last allowed occurrence is already due, `due` is cut off after that
+/// occurrence. A single `Fire` command can count only a limited number of occurrences exactly. Returns the time up to which it can do so,
+/// exclusive.
 fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timestamp, now: Timestamp) -> Timestamp {
     let after_now = now.plus_millis(1);
     let Some(count) = status.bounds.count else {
@@ -285,7 +295,7 @@ fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timest
     for _ in 1..left.min(MISSED_COUNT_MAX) {
         match due.next_after_or_mark_incomplete(last, now) {
             NextOccurrence::At(at) if at <= now => last = at,
-            // Fewer occurrences are due than the count allows.
+            // The due occurrences do not use up the task's `count` limit.
             _ => return after_now,
         }
     }
@@ -315,11 +325,14 @@ fn fire_item_without_runs(
     }
 }
 
-/// Decides which due occurrences of a task run, which are missed, and where its cursor moves. Returns `None` if none is due.
+/// Decides which of a task's due occurrences run and which are missed, and computes the task's new next run time. Returns `None` if no
+/// occurrence is due.
 ///
-/// Occurrences younger than [`MISSED_THRESHOLD_MS`] run. Older ones follow the task's missed-run policy, which ignores occurrences closed
-/// by a calendar. If more are due than fit into one `Fire`, the new cursor is itself due: call again. One `Fire` does not cross the start
-/// or end of a closed time, so that each of its ranges has no gaps.
+/// An occurrence runs if it is less than [`MISSED_THRESHOLD_MS`] late. For older occurrences, the task's missed-run policy decides. That
+/// policy ignores occurrences at which a calendar is closed.
+///
+/// If more occurrences are due than fit into one `Fire` command, the new next run time is already due, and the caller must call this
+/// function again. A `Fire` also stops wherever a calendar closes or opens, so that the ranges it records have no gaps.
 pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<FireItem> {
     let cursor = next_run_time_if_due(status, now)?;
     if status.kind != ScheduleKind::Periodic {
@@ -337,8 +350,9 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
     item
 }
 
-/// Returns the time as of which [`plan_fire`] decides about a due task. It is before `now` if the task has waited long for its turn in a
-/// burst that began at `firing_since`, because that wait makes no occurrence missed. The task's own deadlines still count.
+/// Returns the time that [`plan_fire`] should treat as the current time for a due task. This is earlier than `now` if the task has waited
+/// long behind other due tasks, which the leader began firing at `firing_since`. Such a wait must not make an occurrence count as missed.
+/// The task's own deadlines still apply.
 pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestamp) -> Timestamp {
     let Some(cursor) = next_run_time_if_due(status, now) else {
         return now;
@@ -352,13 +366,13 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
     cursor.plus_millis(MISSED_THRESHOLD_MS - 1).max(firing_since).min(now)
 }
 
-/// Returns the time as of which a due task is decided that [has no grace period](TaskSpec::has_grace_period). Only its own deadlines make
-/// it too late.
+/// Like `decision_time`, but for a task to which [no grace period applies](TaskSpec::has_grace_period). Such a task counts as too late only
+/// if one of its own deadlines has passed.
 pub fn decision_time_without_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
     decision_time(status, Timestamp::MIN, now)
 }
 
-/// Returns the task's cursor if it is due.
+/// Returns the task's next run time if that time has come and the task is neither paused nor ended.
 fn next_run_time_if_due(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
     match status.next {
         NextRun::At(cursor) if cursor <= now && status.pause.is_none() && !status.state.is_ended() => Some(cursor),
@@ -366,8 +380,8 @@ fn next_run_time_if_due(status: &TaskStatus, now: Timestamp) -> Option<Timestamp
     }
 }
 
-/// Decides only the occurrence at the cursor, for tasks that have no others or whose others cannot be found now. Later due occurrences are
-/// decided once `next` is due.
+/// Decides whether to create a run for one occurrence: the task's stored next run time. Used if the task has no further occurrences, or if
+/// they cannot be computed right now. Any later occurrences are handled once `next` is due.
 pub fn plan_single_occurrence(
     id: TaskId,
     status: &TaskStatus,
@@ -393,9 +407,10 @@ pub fn plan_single_occurrence(
     Some(item)
 }
 
-/// Returns why a due occurrence does not run, as far as this does not depend on other occurrences.
+/// Returns the reason why the due occurrence `at` must not run, if any. Reasons that depend on other occurrences are not checked here.
 fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Option<NoRunReason> {
-    // A downstream task first runs for the upstream runs in its list. Only then does its `fail_reason` end it.
+    // Ignore `fail_reason` while `to_follow` is not empty, because a downstream task must first run once for each upstream run listed
+    // there.
     let has_runs_to_follow = status.kind == ScheduleKind::Chained && !status.to_follow.is_empty();
     if let Some(reason) = status.fail_reason.as_ref().filter(|_| !has_runs_to_follow) {
         return Some(reason.clone());
@@ -413,7 +428,7 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
     grace_ms.is_none_or(|grace_ms| late_ms > grace_ms).then_some(NoRunReason::Late { late_ms, grace_ms })
 }
 
-/// Skips the due occurrences within one closed time.
+/// Builds a `FireItem` that skips the due occurrences within one closed interval of a calendar.
 fn plan_calendar_skipped_range(
     id: TaskId,
     status: &TaskStatus,
@@ -437,7 +452,8 @@ fn plan_calendar_skipped_range(
     Some(item)
 }
 
-/// Decides the occurrences from an open cursor to before `end`, or to the next closed time.
+/// Decides which occurrences run and which are missed, starting at `cursor`. All calendars are open at that time. Stops before `end` or
+/// when a calendar closes, whichever comes first.
 fn plan_open_range(
     id: TaskId,
     status: &TaskStatus,
@@ -462,11 +478,11 @@ fn plan_open_range(
         last = Some(at);
         next = due.next_after(at);
     }
-    // `None` is impossible, because `cursor` is due.
+    // `last` is never `None` here, because at least the occurrence at `cursor` is due.
     last?;
     let mut item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
     item.runs = runs;
-    // Counted last, so that counting does not use up the search limit.
+    // Count the missed occurrences last, so that counting cannot use up the step budget that the searches above need.
     item.missed = old.missed.map(|missed| {
         let (count, all) = due.count_in(cursor, missed.to, MISSED_COUNT_MAX);
         MissedRange {
@@ -480,16 +496,16 @@ fn plan_open_range(
     Some(item)
 }
 
-/// Decision about occurrences that are too old to count as merely late.
+/// The missed-run policy's decision about occurrences that are overdue by `MISSED_THRESHOLD_MS` or more.
 #[derive(Default)]
 struct OverdueDecision {
     runs: Vec<Timestamp>,
     missed: Option<MissedOccurrences>,
-    /// Last decided occurrence.
+    /// The last occurrence that this decision covers.
     last: Option<Timestamp>,
 }
 
-/// Occurrences from the cursor on that do not run.
+/// A range of occurrences that do not run. The range starts at the task's stored next run time.
 struct MissedOccurrences {
     last: Timestamp,
     /// End of the range, exclusive.
@@ -509,12 +525,13 @@ fn decide_overdue_occurrences(
     }
     let (mut runs, reason) = select_late_runs(policy, due, cursor, fresh_from, now);
     let missed_to = runs.first().copied().unwrap_or(fresh_from).min(end);
-    // The policy selects from all due occurrences. Those from `end` on belong to another item.
+    // The policy has selected runs from all due occurrences. Drop the runs at or after `end`, because a later `FireItem` handles them.
     runs.retain(|at| *at < end);
     let last = due.latest_in(cursor, missed_to);
     let mut missed = last.map(|last| MissedOccurrences { last, to: missed_to, reason });
     if runs.is_empty() && missed.is_none() {
-        // New zone data or a new release changed the schedule since the cursor was computed: the cursor is no longer an occurrence.
+        // Record `cursor` as missed, because it is no longer an occurrence. New time zone data or a new release has changed the schedule
+        // since `cursor` was computed.
         missed =
             Some(MissedOccurrences { last: cursor, to: cursor.plus_millis(1), reason: NoRunReason::NoLongerScheduled });
     }
@@ -523,7 +540,8 @@ fn decide_overdue_occurrences(
     OverdueDecision { runs, missed, last }
 }
 
-/// Returns the occurrences before `fresh_from` that still run, and why the others do not.
+/// Applies the missed-run policy to the occurrences before `fresh_from`. Returns the occurrences that still run, and the reason why the
+/// remaining occurrences do not.
 fn select_late_runs(
     policy: &Policy,
     due: &Occurrences<'_>,

@@ -1,7 +1,7 @@
-//! Runs on each worker: a *parent* run has a *child* run for each suitable worker.
+//! Support for tasks that run on every worker. Such a task's *parent* run has one *child* run for each suitable worker.
 //!
-//! The task knows only the parent. A child is an ordinary run that only one worker may take. The children of a parent have consecutive
-//! numbers, in the order of their workers' names, and are deleted with it.
+//! The task lists only the parent. A child is an ordinary run that only one specific worker may take. A parent's children have consecutive
+//! run numbers, in the order of their workers' names, and are deleted together with the parent.
 
 use crate::ids::{RunId, TaskId};
 use crate::run::{Run, RunState};
@@ -12,20 +12,20 @@ use std::ops::Range;
 /// The part of a run's record that only a child has.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Child {
-    /// Number of the parent.
+    /// Run number of the parent run.
     pub parent: u64,
-    /// Name of the only worker that may take it.
+    /// Name of the only worker that may take this child run.
     pub worker: String,
-    /// Whether it was left out on purpose. It is then TERMINATED, and its parent can still finish.
+    /// Whether the child run was skipped on purpose. A skipped child is TERMINATED, but its parent can still finish successfully.
     pub is_skipped: bool,
-    /// Time at which it fails if it is still LOST.
+    /// Time at which the child run fails if it is still LOST.
     pub lost_until: Option<Timestamp>,
 }
 
-/// The children of a parent. A child that still waits or runs is counted only in `total`.
+/// Counts a parent run's children by state. A child that is still waiting or running is counted only in `total`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Children {
-    /// Number of the first child.
+    /// Run number of the first child.
     pub first: u64,
     /// All children.
     pub total: u32,
@@ -37,26 +37,26 @@ pub struct Children {
     pub cancelled: u32,
     /// Skipped children.
     pub skipped: u32,
-    /// LOST children. They have not ended.
+    /// Number of LOST children. A LOST child does not count as ended.
     pub lost: u32,
-    /// The policy `stop_after` of the task when the parent was started or retried.
+    /// Copy of the task's `stop_after` policy, taken when the parent run was started or retried.
     pub stop_after: Option<u32>,
     /// Whether the policy `stop_after` has cancelled the waiting children.
     pub is_stopped: bool,
 }
 
 impl Children {
-    /// Returns the run numbers.
+    /// Returns the run numbers of the children.
     pub fn numbers(&self) -> Range<u64> {
         self.first..self.first + u64::from(self.total)
     }
 
-    /// Whether all have ended.
+    /// Whether all children have ended.
     pub fn have_ended(&self) -> bool {
         self.finished + self.failed + self.cancelled + self.skipped == self.total
     }
 
-    /// Returns the count that includes a child.
+    /// Returns the counter for the state that `child` is in, or `None` if the child is still waiting or running.
     pub fn count_mut(&mut self, child: &Run) -> Option<&mut u32> {
         match child.state {
             RunState::Finished => Some(&mut self.finished),
@@ -68,7 +68,8 @@ impl Children {
         }
     }
 
-    /// Returns the state in which the parent ends. A parent whose children were all skipped has done nothing, so it has not finished.
+    /// Returns the final state of the parent run. If all children were skipped, no work was done, so the state is `Terminated` instead of
+    /// `Finished`.
     pub fn outcome(&self) -> RunState {
         if self.failed > 0 {
             RunState::Failed
@@ -81,7 +82,7 @@ impl Children {
 }
 
 impl Run {
-    /// Whether children do the run's work, so that no worker gets the run itself.
+    /// Whether this is a parent run. A parent run is never assigned to a worker, because its child runs do the work.
     pub fn is_parent(&self) -> bool {
         self.policy.each_worker || self.children.is_some()
     }
@@ -91,18 +92,18 @@ impl Run {
         self.child.as_ref().map(|child| RunId::new(self.id.task, child.parent))
     }
 
-    /// Returns the worker of a child.
+    /// Returns the only worker that may take this child run, or `None` if the run is not a child.
     pub fn required_worker(&self) -> Option<&str> {
         self.child.as_ref().map(|child| child.worker.as_str())
     }
 
-    /// Whether it is a child that was left out on purpose.
+    /// Whether this run is a child run that was skipped on purpose.
     pub fn is_skipped(&self) -> bool {
         self.child.as_ref().is_some_and(|child| child.is_skipped)
     }
 }
 
-/// Returns the name of the group that limits a task's children under the policy `parallel`.
+/// Returns the name of the concurrency group that enforces the policy `parallel` for a task's child runs.
 pub fn parallel_group_name(task: TaskId) -> String {
     format!("task-{task}/parallel")
 }

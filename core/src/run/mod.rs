@@ -1,8 +1,8 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
 //!
-//! A run is one unit of work, and an *attempt* is one assignment of it to a worker. An attempt uses up a *try* unless it was snoozed,
-//! refused or interrupted. The record copies the policies that its index entries depend on, so that they follow from the record alone. The
-//! transitions between states are in [`crate::apply`].
+//! A run is one unit of work, and an *attempt* is one assignment of a run to a worker. An attempt uses up a *try* unless it was snoozed,
+//! refused or interrupted. A run's record contains a copy of the task policies that affect its index entries, so that the entries can be
+//! derived from the record alone. The transitions between states are in [`crate::apply`].
 
 pub mod children;
 pub(crate) mod origin;
@@ -25,38 +25,39 @@ use crate::trace::TraceContext;
 use WaitReason::{Blocked, Delayed, Ready};
 use serde::{Deserialize, Serialize};
 
-/// Class of the ready list for parents. They wait for their children to be created, not for a worker.
+/// The class (partition of the ready list) that holds parent runs. Parent runs are kept apart because they wait for their children to be
+/// created, not for a worker.
 pub const PARENT_CLASS: u64 = u64::MAX;
 
 /// Origin of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RunOrigin {
-    /// The schedule.
+    /// The task's schedule created the run.
     Scheduled,
-    /// A manual trigger, at most once per request.
+    /// A manual trigger created the run. Each request is carried out at most once.
     Manual(Option<RequestKey>),
-    /// A backfill of past occurrences, at most once per request.
+    /// A backfill of past occurrences created the run. Each request is carried out at most once.
     Backfill(Option<RequestKey>),
-    /// The schedule, but late: the missed-run policy makes up for an occurrence that could not start in time.
+    /// The missed-run policy created the run to make up for a scheduled occurrence that could not start in time.
     CatchUp,
-    /// The end of a run of an upstream task.
+    /// The run was created because an upstream task's run ended.
     After {
         /// The upstream run.
         run: RunId,
-        /// Its scheduled time.
+        /// Scheduled time of the upstream run.
         scheduled_at: Timestamp,
-        /// Whether a backfill began the chain.
+        /// Whether a backfill created the first run in this chain of dependent runs.
         is_backfill: bool,
     },
 }
 
 impl RunOrigin {
-    /// Whether the schedule created the run, in time or late.
+    /// Whether the task's schedule created the run, either on time or late.
     pub fn is_scheduled(&self) -> bool {
         matches!(self, RunOrigin::Scheduled | RunOrigin::CatchUp)
     }
 
-    /// Whether a backfill created the run, or began the chain that it belongs to.
+    /// Whether a backfill created this run, or created the upstream run that led to this run.
     pub fn is_backfill(&self) -> bool {
         matches!(self, RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. })
     }
@@ -65,42 +66,44 @@ impl RunOrigin {
 /// One attempt to execute a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Token that identifies the attempt and fences late reports.
+    /// Identifies the attempt. It also serves as a fencing token, by which late reports from older attempts are recognized.
     pub token: AttemptToken,
     /// Worker name.
     pub worker: String,
-    /// Leader time of the assignment.
+    /// Time of the assignment, according to the leader's clock.
     pub assigned_at: Timestamp,
     /// How the attempt ended; absent while it runs.
     pub ended: Option<AttemptEnd>,
-    /// Whether the attempt is at-most-once. This field and the next three are copied from the task, so later changes do not affect them.
+    /// Whether the attempt is at-most-once. This field and the next three are copied from the task, so later changes to the task do not
+    /// affect the attempt.
     pub at_most_once: bool,
     /// Whether another worker can reattach to the action ([`crate::task::ExecutionLocation::Remote`]).
     pub can_reattach: bool,
-    /// How long the cluster waits for its worker when that is silent, in milliseconds.
+    /// How long the cluster waits after losing contact with the worker before it gives up on the attempt, in milliseconds.
     pub lease_ms: u64,
-    /// Longest duration, in milliseconds.
+    /// Maximum time that the attempt may run, in milliseconds.
     pub time_limit_ms: Option<u64>,
-    /// Journal of the worker that was assigned the attempt. Only that worker may report it.
+    /// Journal id of the worker to which the attempt was assigned. Only that worker may report the attempt's result.
     pub journal: u128,
-    /// Length of that journal when the start was granted, including the record of the start; otherwise 0.
+    /// Length of the worker's journal when the cluster permitted the attempt to start. The length includes the journal record for that
+    /// start. It is 0 if no permission was given.
     pub journal_length: u64,
-    /// Whether it was assigned to a worker without a free slot, to wait there.
+    /// Whether the attempt was assigned to a worker that had no free slot, so that the attempt first waits on that worker.
     pub is_prefetched: bool,
-    /// Whether its worker has reported its end, even an unknown one.
+    /// Whether the worker has reported that the attempt ended, even if the reported outcome is unknown.
     pub is_reported: bool,
-    /// Resources that the attempt has used; absent unless its worker has reported that.
+    /// Resources that the attempt has used. `None` unless the worker has reported its usage.
     pub usage: Option<ResourceUsage>,
 }
 
 impl Attempt {
-    /// Whether the cluster has given the attempt up without a report from its worker.
+    /// Whether the cluster has given up on the attempt without receiving a report from its worker.
     pub(crate) fn has_expired(&self) -> bool {
         self.ended == Some(AttemptEnd::WorkerLost) && !self.is_reported
     }
 }
 
-/// What the processes of a command have used.
+/// CPU time and memory that a command's processes have used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ResourceUsage {
     /// Processor time of all processes, in user and kernel mode.
@@ -118,15 +121,16 @@ pub enum AttemptEnd {
     Failure,
     /// The lease expired: the worker died or lost contact.
     WorkerLost,
-    /// The worker did not start it.
+    /// The worker did not start the attempt.
     Refused,
     /// The executor snoozed the run.
     Snoozed,
     /// Cancelled by an operator or the overlap policy.
     Cancelled,
-    /// Given up as lost or refused, then reported by its worker. It may have overlapped with a later attempt.
+    /// The attempt was first recorded as lost or refused, but its worker later reported a result. The attempt may have overlapped with a
+    /// later attempt.
     ReportedLate,
-    /// Ended by its worker, through no fault of its own: for example, the worker was shutting down.
+    /// The worker ended the attempt for a reason unrelated to the run, for example because the worker was shutting down.
     WorkerStopped,
     /// An operator set the outcome.
     Resolved,
@@ -141,16 +145,16 @@ pub struct RunResult {
     pub exit_code: Option<i32>,
     /// Start, by the worker's clock.
     pub started_at: Timestamp,
-    /// End, by the worker's clock.
+    /// Time at which the attempt ended, according to the worker's clock.
     pub ended_at: Timestamp,
     /// End of the output, at most [`crate::limits::OUTPUT_TAIL_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
-    /// With success, the result of the run. Otherwise data that the next attempt needs. At most
+    /// If the attempt succeeded, this is the run's result. Otherwise it is data that the next attempt needs. At most
     /// [`crate::limits::RESULT_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
-    /// What a command has used; absent for other actions.
+    /// CPU time and memory that the command used. `None` if the action is not a command.
     pub usage: Option<ResourceUsage>,
 }
 
@@ -168,8 +172,8 @@ impl RunResult {
         }
     }
 
-    /// Truncates fields to their limits: the reason at the end, the output at the beginning. A success with too large a result becomes a
-    /// failure, because a downstream task cannot tell a part of a result from all of it.
+    /// Truncates the fields to their size limits. The reason keeps its beginning, and the output keeps its end. If a successful attempt's
+    /// result is too large, the verdict becomes a failure, because a downstream task could not tell that the result was truncated.
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
         let most = limits::RESULT_BYTES_MAX;
@@ -194,7 +198,7 @@ impl RunResult {
     }
 }
 
-/// Truncates a reason to the length that a record holds.
+/// Truncates a reason to the maximum length that can be stored.
 pub fn truncate_reason(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(limits::TEXT_BYTES_MAX)]
 }
@@ -217,13 +221,13 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
-    /// Killed on request of the cluster.
+    /// The attempt was killed at the cluster's request.
     Cancelled,
     /// Ended by the worker itself, because it was shutting down or had lost contact.
     Abandoned {
         /// Explanation for operators.
         reason: String,
-        /// Whether the worker was shut down on purpose, which does not count as a loss.
+        /// Whether the worker was shut down on purpose. If so, the run does not count this as a lost worker.
         stopping: bool,
     },
     /// Outcome unknown: the worker crashed or was killed during the run, and has restarted.
@@ -231,12 +235,12 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
-    /// Outcome unknown, and no other worker can find it out by reattaching to the action.
+    /// The outcome is unknown, and no other worker can learn it by reattaching to the action.
     Unknown {
         /// Explanation for operators.
         reason: String,
     },
-    /// Failed in a way that another try cannot mend.
+    /// Failed permanently: retrying would not help.
     #[strum(serialize = "failure")]
     GiveUp {
         /// Explanation for operators.
@@ -244,14 +248,16 @@ pub enum Verdict {
     },
 }
 
-/// One need of a run. The needs of a run that waits are in the order of its task's policy.
+/// A run's dependency on one occurrence of an upstream task. While a run waits, its `Need` entries are in the same order as the names in
+/// its task's `needs` policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Need {
-    /// Needed task; 0 if no task had the name.
+    /// Id of the upstream task, or 0 if no task had the name given in the policy.
     pub task: TaskId,
-    /// Scheduled time of the needed occurrence; absent until the leader has found it.
+    /// Scheduled time of the upstream occurrence. `None` until the leader has computed it.
     pub at: Option<Timestamp>,
-    /// Number of the run that has met the need, or 0 if that was deleted before. The release sets it for all needs at once.
+    /// Number of the upstream run that satisfied this dependency, or 0 if that run had already been deleted. The `Release` command sets
+    /// this field for all of a run's dependencies at once.
     pub met_by: Option<u64>,
 }
 
@@ -260,7 +266,7 @@ pub struct Need {
 pub struct Run {
     /// Run id.
     pub id: RunId,
-    /// Generation of the task that created the run.
+    /// Generation that the task had when the run was created.
     pub generation: u64,
     /// Origin of the run.
     pub origin: RunOrigin,
@@ -268,38 +274,39 @@ pub struct Run {
     pub scheduled_at: Timestamp,
     /// Policies, copied from the task.
     pub policy: RunPolicy,
-    /// Namespace of the task, to which the group belongs.
+    /// Namespace of the task. The run's group, if any, is looked up in this namespace.
     pub namespace: String,
     /// Parameters of a manual trigger or of the upstream run, passed to the process as `SCHED_PARAM_*`.
     pub params: Vec<(String, String)>,
-    /// Results of its upstream runs or needed runs, by task name.
+    /// Results of the upstream runs that this run follows or needs, keyed by task name.
     pub inputs: Vec<(String, Vec<u8>)>,
     /// Current state.
     pub state: RunState,
-    /// Why the cluster has asked the worker to stop the run, until the worker has done so.
+    /// Reason why the cluster has asked the worker to stop the run. It is set only until the worker has stopped the run.
     pub stopping: Option<StopReason>,
-    /// Whether the run is ready without group capacity, because no worker could take it. Its assignment needs capacity.
+    /// Whether this ready run has given up its slot in its concurrency group, because no worker could take the run. The group must have a
+    /// free slot again before the run can be assigned.
     pub has_left_group: bool,
     /// Number of tries.
     pub tries: u32,
     /// Number of tries before the last retry by an operator, if there was one.
     pub tries_before: Option<u32>,
-    /// The at-most-once try whose action may have started under an earlier attempt. Further attempts of this try only reattach to that
-    /// action.
+    /// Set for an at-most-once run if an earlier attempt may already have started the action. The value is the number of that attempt's
+    /// try. Further attempts for the same try only reattach to the action and never start it again.
     pub reattach_try: Option<u32>,
     /// Number of workers lost during the run.
     pub losses: u32,
     /// Number of attempts, including those no longer in `attempts`.
     pub attempts_count: u32,
-    /// Newest attempts, oldest first.
+    /// The most recent attempts, in chronological order.
     pub attempts: Vec<Attempt>,
-    /// Leader time of the first assignment.
+    /// Time of the first assignment, according to the leader's clock.
     pub assigned_at: Option<Timestamp>,
     /// Start of the newest attempt, by its worker's clock; absent until it is reported.
     pub started_at: Option<Timestamp>,
     /// How long the newest attempt ran, by its worker's clock; absent until it is reported.
     pub ran_ms: Option<u64>,
-    /// Leader time at which the run ended.
+    /// Time at which the run ended, according to the leader's clock.
     pub ended_at: Option<Timestamp>,
     /// Exit code of the newest attempt; absent until it is reported.
     pub exit_code: Option<i32>,
@@ -308,38 +315,40 @@ pub struct Run {
     /// End of the output of the newest attempt; empty until it is reported.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
-    /// Number of reports with an outdated token, which indicate possible overlaps.
+    /// Number of reports that came with an outdated attempt token. Such a report means that two attempts may have overlapped.
     pub stale_reports: u32,
-    /// Number of snoozes in this round of tries.
+    /// Number of snoozes since the run was created or last retried by an operator.
     pub snoozes: u32,
-    /// First snooze in this round of tries.
+    /// Time of the first snooze since the run was created or last retried by an operator.
     pub snoozed_since: Option<Timestamp>,
-    /// Queue, copied from the task. Only its workers may take the run.
+    /// The run's queue, copied from the task. Only workers that serve this queue may take the run.
     pub queue: Option<String>,
-    /// Newest result of an attempt. The next attempt gets it.
+    /// The latest result data that an attempt has reported. It is passed to the next attempt.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
-    /// Name of the caller that created it; empty if the schedule did.
+    /// Name of the caller that created the run. Empty if the schedule created the run.
     pub by: String,
-    /// Trace of the call that created it.
+    /// Trace context of the call that created the run.
     pub trace: Option<TraceContext>,
-    /// Its parent and worker, if it is a child.
+    /// If this is a child run: its parent and its worker.
     pub child: Option<Child>,
-    /// Its children, if it is a parent that was expanded.
+    /// Counts of the child runs. Set only for a parent run whose children have been created.
     pub children: Option<Children>,
-    /// Occurrences of other tasks that it needs.
+    /// Occurrences of upstream tasks that must finish before this run can start.
     pub needs: Vec<Need>,
-    /// Scheduled time before jitter, from the first pairing of its needs on. It is stored because it cannot be computed after a change of
-    /// the schedule.
+    /// Scheduled time before jitter was added. It is set when the leader first matches `needs` with upstream occurrences. It is stored
+    /// because it can no longer be computed once the schedule has changed.
     pub time_before_jitter: Option<Timestamp>,
-    /// Whether the run of a backfill was LOST before its delay, and must wait for its task's turn afterwards.
+    /// Whether this delayed backfill run has given up its turn among the task's runs, which happens if it was LOST before the delay. If so,
+    /// it must wait for a new turn when the delay ends.
     pub has_lost_turn: bool,
-    /// When the rate allows the next start, if the run was the first blocked one of its group. It counts only while the run is blocked.
+    /// Time at which the group's rate limit allows the next start. It is set on the group's first blocked run, and is ignored once the run
+    /// is no longer blocked.
     pub rate_timer: Option<Timestamp>,
 }
 
 impl Run {
-    /// Returns a ready run of a task that has had no attempt.
+    /// Creates a run for a task. The run is ready and has no attempts yet.
     pub(crate) fn new(id: RunId, status: &TaskStatus, origin: RunOrigin, scheduled_at: Timestamp) -> Self {
         Self {
             id,
@@ -387,44 +396,45 @@ impl Run {
         !matches!(self.origin, RunOrigin::Manual(_))
     }
 
-    /// Whether the run has children, or an attempt that may have started. An attempt that its worker gave back has not.
+    /// Whether the run has children, or an attempt that may have started. Attempts that a worker refused do not count.
     pub(crate) fn has_started(&self) -> bool {
         let is_refused = |attempt: &&Attempt| attempt.ended == Some(AttemptEnd::Refused);
         self.attempts_count as usize > self.attempts.iter().filter(is_refused).count() || self.children.is_some()
     }
 
-    /// Takes back the loss that an expired attempt has cost, because its worker has turned out to be alive.
+    /// Decrements `losses` if the expired attempt `token` was counted there. Called when the attempt's worker turns out to be alive.
     pub(crate) fn take_back_loss(&mut self, token: AttemptToken) {
         let was_counted = |attempt: &Attempt| attempt.token == token && attempt.has_expired() && !attempt.is_prefetched;
         self.losses = self.losses.saturating_sub(self.attempts.iter().any(was_counted).into());
     }
 
-    /// Gives a run that waits the present policies and queue of its task.
+    /// Copies the task's current policies and queue into this waiting run.
     pub(crate) fn adopt_policy(&mut self, status: &TaskStatus) {
         self.policy = status.policy.run.clone();
-        // A run that has had an attempt stays with one worker: its action may still go on, and children would start it again.
+        // Do not switch a run to `each_worker` once it has had an attempt, because its action may still be running, and child runs would
+        // start the action again.
         self.policy.each_worker &= self.attempts_count == 0;
         self.queue.clone_from(&status.queue);
         self.has_left_group = false;
     }
 
-    /// Whether the run uses group capacity.
+    /// Whether the run counts towards its group's concurrency limit.
     pub fn uses_capacity(&self) -> bool {
         self.state.uses_capacity() && !self.has_left_group
     }
 
-    /// Returns the name of its group and its rate, if it has one.
+    /// Returns the run's group name and rate limit, or `None` if the run has no rate limit.
     pub fn rate(&self) -> Option<(&str, Rate)> {
         Some((&self.policy.group.as_ref()?.name, self.policy.rate?))
     }
 
-    /// Whether the run has reserved one of the starts that its rate allows.
+    /// Whether the run holds a reservation in its group's rate limit. A rate-limited run holds a reservation while it is ready.
     pub fn reserves_start(&self) -> bool {
         self.state.is_ready() && self.policy.rate.is_some()
     }
 
-    /// Whether the run leaves its group while no worker has its labels or its queue. A run with a rate stays: the first worker would
-    /// otherwise find the whole backlog ready.
+    /// Whether the run gives up its slot in its concurrency group while no worker matches its labels and queue. A rate-limited run keeps
+    /// its slot, because otherwise the whole backlog would become ready and start as soon as a worker connects.
     pub fn is_selective_in_group(&self) -> bool {
         let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
         let has_only_limit = self.policy.group.is_some() && self.policy.rate.is_none();
@@ -439,7 +449,7 @@ impl Run {
         }
     }
 
-    /// Returns the scheduled time that the executor is told. A downstream run inherits it from its upstream run.
+    /// Returns the scheduled time that is passed to the executor. A downstream run inherits this time from its upstream run.
     pub fn occurrence_time(&self) -> Timestamp {
         match self.origin {
             RunOrigin::After { scheduled_at, .. } => scheduled_at,
@@ -447,7 +457,7 @@ impl Run {
         }
     }
 
-    /// Returns how much of its output the record keeps, in bytes.
+    /// Returns how many bytes from the end of the run's output are stored in its record.
     pub fn output_tail_bytes_max(&self) -> usize {
         match self.state {
             RunState::Finished if self.child.is_some() => limits::CHILD_OUTPUT_TAIL_BYTES_MAX,
@@ -455,32 +465,34 @@ impl Run {
         }
     }
 
-    /// Whether the run waits for a delay that began after `now`, because the cluster's time was set back since. A timer
-    /// of a rate may be such a delay.
+    /// Whether the run is waiting for a delay that was computed before the cluster's time was set back to `now`. Always true for a run that
+    /// waits for a rate limit timer, because that timer may also date from before the change.
     pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
         matches!(self.state, RunState::Pending(Delayed { .. })) && last.is_some_and(|attempt| attempt.assigned_at > now)
             || self.state == RunState::Pending(Blocked) && self.rate_timer.is_some()
     }
 
-    /// Whether the run may wait at a worker that has no free slot.
+    /// Whether the run may be assigned to a worker that has no free slot, and wait there.
     ///
-    /// The cluster does not learn when such an attempt starts, so the loss of its worker does not count against the run. Only first
-    /// attempts are prefetched, so a run that kills its workers still reaches the limit of losses. A run with a group would block the
-    /// group, an at-most-once run could be LOST without a start, and a run with an expiry could start too late.
+    /// The cluster does not learn when a prefetched attempt starts, so losing its worker does not count against the run. Only first
+    /// attempts are prefetched, so a run that crashes its workers still reaches the limit on lost workers.
+    ///
+    /// Some runs are never prefetched. A run in a group would block the group while it waits, an at-most-once run could become LOST without
+    /// having started, and a run with an expiry time could start too late.
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
         let is_plain = self.policy.group.is_none() && self.child.is_none();
         self.attempts_count == 0 && is_plain && !is_at_most_once && task.bounds.expires.is_none()
     }
 
-    /// Returns the worker of a child, or of the newest attempt.
+    /// For a child run, returns the worker that the run is bound to. For other runs, returns the worker of the newest attempt.
     pub fn worker(&self) -> Option<&str> {
         self.required_worker().or_else(|| Some(&self.attempts.last()?.worker))
     }
 
-    /// Returns the worker of the last attempt if that did not get the work done. Other workers are preferred: for example, an old
-    /// release of an application snoozes the jobs of the new one.
+    /// Returns the worker of the last attempt if that attempt failed, or was lost, refused or snoozed. The next attempt prefers a different
+    /// worker. This helps, for example, if a worker with an old release of an application snoozes jobs that are meant for the new release.
     pub fn worker_to_avoid(&self) -> Option<&str> {
         let last = self.attempts.last()?;
         let bad = matches!(
@@ -490,9 +502,11 @@ impl Run {
         bad.then_some(last.worker.as_str())
     }
 
-    /// Returns the part of the ready list to which the run belongs: 0 if any worker can take it, otherwise a hash of its requirements. Its
-    /// namespace is one of them, unless it is `default`, because workers can be limited to namespaces. So
-    /// runs that no worker can take do not block others.
+    /// Returns the partition of the ready list to which the run belongs. The list is partitioned so that runs that no worker can take do
+    /// not block other runs.
+    ///
+    /// The value is 0 if any worker can take the run, and otherwise a hash of the run's worker requirements. A namespace other than
+    /// `default` counts as a requirement, because workers can be limited to certain namespaces.
     pub fn worker_requirements_key(&self) -> u64 {
         if self.is_parent() {
             return PARENT_CLASS;
@@ -531,7 +545,7 @@ impl Run {
 }
 
 impl Verdict {
-    /// Returns the verdict's name in ledger and log.
+    /// Returns the verdict's name as it appears in the ledger and in logs.
     pub fn as_str(&self) -> &'static str {
         self.into()
     }

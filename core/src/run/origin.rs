@@ -1,11 +1,11 @@
-//! What follows from the origin of a run. `docs/reference/semantics.md` prints the table.
+//! The table of rules that depend on a run's origin. `docs/reference/semantics.md` shows the same table.
 //!
-//! Backfills, catch-up runs and manual runs differ from scheduled runs in a few ways. Handlers ask for such a property instead of matching
-//! on the origin, so a new origin is one new row.
+//! Backfills, catch-up runs and manual runs differ from scheduled runs in a few ways. Handlers call a method such as `yields` instead of
+//! matching on the origin, so adding an origin only takes one new row in the table.
 
 use crate::run::RunOrigin;
 
-/// The rules for the runs of one origin. The methods of [`RunOrigin`] describe the fields.
+/// The rules that apply to all runs with the same origin. Each field is documented on the [`RunOrigin`] method of the same name.
 struct Rules {
     yields: bool,
     is_sequential: bool,
@@ -25,22 +25,25 @@ impl RunOrigin {
         Rules { yields, is_sequential, waits_for_resume, is_current }
     }
 
-    /// Whether the run lets the task's *regular* runs go first. The overlap policy neither skips nor replaces it, nor another run for it.
+    /// Whether the run lets the task's *regular* (non-backfill) runs go first. The overlap policy never skips or replaces a yielding run.
+    /// It also never skips or replaces another run because of a yielding run.
     pub fn yields(&self) -> bool {
         self.rules().yields
     }
 
-    /// Whether such runs of a task start one after the other, even if the overlap policy allows overlaps.
+    /// Whether a task's runs with this origin start one after the other, even if the overlap policy allows overlaps.
     pub fn is_sequential(&self) -> bool {
         self.rules().is_sequential
     }
 
-    /// Whether a run that comes due during a pause starts after it. Otherwise it leaves a line in the ledger.
+    /// Whether a run that becomes due while its task is paused starts when the pause ends. If not, the run is dropped, and the task's
+    /// ledger records that.
     pub fn waits_for_resume(&self) -> bool {
         self.rules().waits_for_resume
     }
 
-    /// Whether the run describes the present of its task, for health and retention.
+    /// Whether the run reflects the task's current condition. A run that backfills a past occurrence does not. Health tracking and
+    /// retention use this.
     pub fn is_current(&self) -> bool {
         self.rules().is_current
     }

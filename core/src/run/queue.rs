@@ -1,4 +1,4 @@
-//! The queues of applications, and their counters. A *job* is a task of such a queue that runs once.
+//! Application queues and their counters. A *job* is a one-shot task in an application queue.
 //!
 //! A queue is only a name on tasks and workers, so nobody creates or deletes it. `apply` keeps counters for each queue, so that listing
 //! queues reads no jobs. This module also decides how to isolate a job that may be killing its workers.
@@ -15,32 +15,33 @@ use crate::workers::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 /// The label with the name of a job's function.
 pub const JOB_LABEL: &str = "job";
 
-/// What a queue counts. The order is part of the disk format.
+/// The categories in which a queue counts its jobs and runs. The order of the variants is part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QueueColumn {
     /// Jobs that are not due yet, and delayed runs.
     Scheduled,
     /// Runs that are due.
     Waiting,
-    /// Runs that a worker has.
+    /// Runs that are assigned to a worker.
     Running,
     /// Jobs that have failed or were missed, until they are retried, dismissed or deleted.
     Failed,
 }
 
-/// A number for each [`QueueColumn`]. A queue has this record while one of them is not 0.
+/// A queue's counters, indexed by [`QueueColumn`]. The record is stored only while at least one counter is not 0.
 pub type QueueCounts = [u64; 4];
 
-/// The key of a queue's counters, and one of them.
+/// Identifies one counter of a queue: the key of the queue's `QueueCounts` record, and the column in that record.
 pub(crate) type QueueCounter<'a> = (Key<'a>, QueueColumn);
 
-/// Whether a queue is one of an application, and not of the cluster or of a kind of action.
+/// Whether `name` is a queue that an application defines. The other queues are built in: the nodes' own queue, and the queues for specific
+/// kinds of action.
 pub fn is_application_queue(name: &str) -> bool {
     !name.starts_with(ACTION_KIND_QUEUE_PREFIX) && name != NODE_QUEUE
 }
 
-/// Returns the result of a job as it is stored. A result that is too large gives way to `{"$unstored": REASON}`, because the work is done,
-/// and a failure would repeat it.
+/// Returns a job's result in the form in which it is stored. A result that is too large is replaced with `{"$unstored": REASON}`. The job
+/// does not fail in that case, because a retry would repeat work that is already done.
 pub fn storable_result(result: Vec<u8>) -> Vec<u8> {
     match result.len() {
         ..=RESULT_BYTES_MAX => result,
@@ -48,23 +49,25 @@ pub fn storable_result(result: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// How a *suspect* is kept from other runs. The jobs of a worker die together, so a run that keeps losing workers may be the cause or a
-/// victim.
+/// How a *suspect* run, which has repeatedly lost its workers, is kept apart from other runs. All jobs on a worker die when the worker
+/// crashes, so without isolation it is unclear whether the run caused the crashes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Isolation {
-    /// The run goes to a worker that has no other suspect. An innocent run can finish there, and no slot stays empty for it.
+    /// The run is assigned to a worker that has no other run suspected of causing crashes. So unless this run is itself the cause, it can
+    /// finish there. The worker keeps using all its slots.
     Apart,
-    /// Its worker takes no further run, and finishes its others first. This is the run's last attempt, so it fails only by its own fault.
+    /// The run has a worker to itself: the worker first finishes its other runs, and takes no new runs. This is used for the run's last
+    /// attempt, so that the run cannot fail because of another run.
     Alone,
 }
 
 impl Run {
-    /// Returns its queue, if that is one of an application.
+    /// Returns the run's queue, or `None` if the run is not in an application queue.
     pub fn application_queue(&self) -> Option<&str> {
         self.queue.as_deref().filter(|name| is_application_queue(name))
     }
 
-    /// Returns how the run is kept from others, if it is suspected of killing its workers.
+    /// Returns how the run is isolated from other runs, or `None` if the run is not suspected of crashing its workers.
     pub fn isolation(&self) -> Option<Isolation> {
         if self.losses < SUSPECT_LOSSES_MIN || self.application_queue().is_none() {
             None
@@ -75,14 +78,14 @@ impl Run {
         }
     }
 
-    /// Whether its group limits the number of runs at once.
+    /// Whether the run belongs to a group that limits the number of concurrent runs.
     pub(crate) fn has_concurrency_limit(&self) -> bool {
         let group = self.policy.group.as_ref();
         group.is_some_and(|group| group.limit != ConcurrencyGroup::UNLIMITED)
     }
 
-    /// Whether its attempts must not overlap, so that a worker without contact has to stop them. The author of a job asks for that with a
-    /// limit, a key, or a schedule without overlaps.
+    /// Whether the run's attempts must never overlap. If so, a worker that loses contact with the cluster must stop its attempt. A run in
+    /// an application queue is exclusive only if it has a concurrency limit, a uniqueness key, or a schedule that forbids overlaps.
     pub fn is_exclusive(&self, task: &TaskStatus) -> bool {
         self.application_queue().is_none()
             || self.has_concurrency_limit()
@@ -90,17 +93,17 @@ impl Run {
             || task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow
     }
 
-    /// Returns the id of the *line* in which the run waits for a slot: a hash of its application's queue.
+    /// Returns the id of the waiting *line* in which the run waits for a worker slot. The id is a hash of the run's application queue.
     pub fn queue_line(&self) -> Option<u64> {
         Some(identity_hash(&Key::Queue(&self.namespace, self.application_queue()?).encode()))
     }
 
-    /// Returns the id of the line in which the run waits for its group: a hash of the group's key.
+    /// Returns the id of the waiting line in which the run waits for capacity in its group. The id is a hash of the group's key.
     pub fn group_line(&self) -> Option<u64> {
         Some(identity_hash(&Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode()))
     }
 
-    /// Returns the counter that includes the run.
+    /// Returns the queue counter in which this run is currently counted, if any.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
         let queue = self.application_queue()?;
         let column = match self.state {
@@ -115,12 +118,12 @@ impl Run {
 }
 
 impl TaskStatus {
-    /// Returns the queue of a job.
+    /// Returns the task's queue if the task is a job, that is, a one-shot task in an application queue.
     pub fn job_queue(&self) -> Option<&str> {
         self.queue.as_deref().filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
     }
 
-    /// Returns the counter that includes a job while it has no live run.
+    /// Returns the queue counter in which this job is counted, if any. While the job has a live run, the run is counted instead.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
         let is_cancelled = self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Cancelled);
         let column = match self.state {
@@ -135,12 +138,13 @@ impl TaskStatus {
 }
 
 impl TaskSpec {
-    /// Whether it has the policy `if_exists`.
+    /// Whether this is a unique task, that is, a task with the policy `if_exists`.
     pub fn is_unique(&self) -> bool {
         self.policy.get("if_exists").is_some()
     }
 
-    /// Returns what stands for the name of a job: its queue and its function, as in `shop/send_invoice`.
+    /// Returns the title that is shown for a job in place of a name. The title consists of the job's queue and function, as in
+    /// `shop/send_invoice`.
     pub fn job_title(&self) -> Option<String> {
         let queue = self.action.queue.as_deref().filter(|name| is_application_queue(name))?;
         Some(match self.labels.get(JOB_LABEL) {
@@ -150,7 +154,7 @@ impl TaskSpec {
     }
 }
 
-/// Returns what people call a task: its name, or else its [title](TaskSpec::job_title) and id.
+/// Returns a task's display name. For an unnamed task, this is its [title](TaskSpec::job_title) followed by its id.
 pub fn display_name(name: Option<&str>, job_title: Option<&str>, id: TaskId) -> String {
     name.map_or_else(|| format!("{} {id}", job_title.unwrap_or("task")), str::to_owned)
 }

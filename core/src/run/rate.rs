@@ -1,31 +1,32 @@
-//! Rates: at most so many starts of a group in every window of time.
+//! Rate limits, which restrict how many of a group's runs may start within any sliding time window.
 //!
-//! Fixed windows and token buckets admit twice the rate around a boundary, so a group keeps a log of its starts. Starts that are close
-//! together share an entry, which has the time of the last one. That bounds the log, and can only delay a run: by 1/32 of the window.
+//! Fixed windows and token buckets admit twice the rate around a boundary, so each group keeps a log of its start times instead. Starts
+//! that are close together share one log entry, which carries the time of the latest start. This bounds the size of the log. The
+//! approximation never lets a run start early, and delays a run by at most 1/32 of the window.
 
 use crate::schedule::{format_duration, parse_duration};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Number of slices of a window. The starts within one slice share an entry of the log.
+/// Number of equal slices into which a rate window is divided. Runs that start within the same slice share one entry in the `StartLog`.
 const SLICES_PER_WINDOW: i64 = 32;
-/// Maximum number of entries in the log. Only a group whose tasks state many different windows reaches it.
+/// Maximum number of entries in a `StartLog`. A group reaches this limit only if its tasks use many different window lengths.
 const ENTRIES_MAX: usize = 256;
-/// Longest window: a monthly quota.
+/// Longest allowed rate window: 31 days, which is enough for a monthly quota.
 const WINDOW_MS_MAX: i64 = 31 * 86_400_000;
 
-/// A number of starts per time.
+/// A rate limit: how many runs may start per time window.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rate {
-    /// Most starts in a window; at least 1.
+    /// Maximum number of runs that may start within one window. At least 1.
     pub starts: u32,
     /// Length of the window; at least 1.
     pub window_ms: i64,
 }
 
 impl Rate {
-    /// Reads `10/s` or `5/10s`.
+    /// Parses a rate such as `10/s` or `5/10s`.
     pub fn parse(text: &str) -> Option<Self> {
         let (starts, window) = text.split_once('/')?;
         let one = if window.starts_with(char::is_lowercase) { "1" } else { "" };
@@ -43,11 +44,11 @@ impl fmt::Display for Rate {
     }
 }
 
-/// The recent starts of a group.
+/// Records when a group's runs have recently started, in order to enforce the group's rate limit.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StartLog {
     entries: Vec<Starts>,
-    /// Beginning and end of a time without starts, which a server has asked for.
+    /// Start and end of a period in which no run may start, because a server asked for a delay with `Retry-After`.
     hold: Option<(Timestamp, Timestamp)>,
 }
 
@@ -55,19 +56,22 @@ pub struct StartLog {
 struct Starts {
     last: Timestamp,
     count: u64,
-    /// Window of the rate under which these starts were counted. They are forgotten after it.
+    /// Window length of the rate limit that applied when these runs started. The entry is removed once its age reaches this length.
     window_ms: i64,
 }
 
 impl StartLog {
-    /// Forgets what no longer counts. Times in the future are from before the clock was set back. They count if they are less than a window
-    /// ahead, so a small correction keeps a monthly quota, and a large one blocks nothing for long.
+    /// Removes the entries that are outside their window, and the `hold` if it is over.
+    ///
+    /// An entry can lie in the future if the clock was set back. Such an entry is kept if it is less than one window ahead. This way, a
+    /// small clock correction does not reset a monthly quota, and a large correction does not block runs for long.
     pub fn advance_to(&mut self, now: Timestamp) {
         self.entries.retain(|starts| now.millis_since(starts.last).abs() < starts.window_ms);
         self.hold = self.hold.filter(|(since, until)| (*since..*until).contains(&now));
     }
 
-    /// Returns the earliest time of a start, if `reserved` others come first. `None` if those alone use up the rate.
+    /// Returns the earliest time at which `rate` lets a run start, given that `reserved` other runs start first. Returns `None` if those
+    /// other runs already take all the starts that `rate` allows.
     pub fn next_start(&self, rate: Rate, reserved: u64) -> Option<Timestamp> {
         let mut left = u64::from(rate.starts).checked_sub(reserved + 1)?;
         let end = |starts: &Starts| (starts.last.plus_millis(starts.window_ms.min(rate.window_ms)), starts.count);
@@ -83,7 +87,7 @@ impl StartLog {
         Some(held_until)
     }
 
-    /// Adds a start.
+    /// Records that a run started at `now`.
     pub fn add(&mut self, Rate { window_ms, .. }: Rate, now: Timestamp) {
         let slice = |at: Timestamp| at.as_millis() / (window_ms / SLICES_PER_WINDOW).max(1);
         let is_full = self.entries.len() >= ENTRIES_MAX;
@@ -98,18 +102,18 @@ impl StartLog {
         }
     }
 
-    /// Allows no start for a time. A longer hold stays.
+    /// Prevents runs from starting during the next `delay_ms`. If they are already blocked for longer, the later end time is kept.
     pub fn hold(&mut self, now: Timestamp, delay_ms: u64) {
         let until = now.plus_millis(i64::try_from(delay_ms).unwrap_or(i64::MAX).min(WINDOW_MS_MAX));
         self.hold = Some((now, until.max(self.held_until().unwrap_or(now))));
     }
 
-    /// Returns the end of the hold.
+    /// Returns the time until which `hold` prevents runs from starting, if any.
     pub fn held_until(&self) -> Option<Timestamp> {
         self.hold.map(|(_, until)| until)
     }
 
-    /// Returns when the log can be deleted.
+    /// Returns the time at which this log of run starts no longer affects the rate limit, and can be deleted.
     pub fn expires_at(&self) -> Timestamp {
         let ends = self.entries.iter().map(|starts| starts.last.plus_millis(starts.window_ms));
         ends.chain(self.held_until()).max().unwrap_or(Timestamp::MIN)

@@ -1,10 +1,11 @@
 //! Reasons: why a run is in its state, and why an occurrence got no run.
 //!
 //! Replicas compare a hash of everything that `apply` writes. If `apply` composed sentences, then two releases with different wording would
-//! look like a damaged replica during a rolling upgrade. So the state holds these values, and [`crate::explain::wording`] turns them into English
-//! when they are read. A string in a variant is a name, or a message that arrived in the log and is therefore the same on every replica.
+//! look like a damaged replica during a rolling upgrade. So the state holds these values, and [`crate::explain::wording`] turns them into
+//! English when they are read. A string in a variant is a name, or a message that arrived in the log and is therefore the same on every
+//! replica.
 //!
-//! The order of the variants is part of the disk format. Their names in snake case are the `reason_code` of the API.
+//! The order of the variants is part of the disk format. The variant names in snake case are the `reason_code` of the API.
 #![expect(missing_docs, reason = "the comment of a variant describes its fields")]
 
 use crate::ids::{RunId, TaskId};
@@ -20,7 +21,7 @@ use strum::IntoStaticStr;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum RunReason {
-    /// The state needs no explanation: the run is new, runs, or has finished.
+    /// The state needs no explanation, because the run is new, is running, or has finished.
     #[default]
     #[strum(serialize = "")]
     None,
@@ -31,42 +32,43 @@ pub enum RunReason {
     Requeued(RequeueReason),
     /// The run would have got another attempt, but its task was dequeued.
     Dequeued(RequeueReason),
-    /// The cluster stops the run, or has stopped it.
+    /// The cluster is stopping the run, or has stopped it.
     #[strum(transparent)]
     Stopped(StopReason),
-    /// The run had to start by this time.
+    /// The run did not start by this deadline.
     Expired(Timestamp),
-    /// The run was snoozed `count` times over `total_ms`, and its task allows `limit_ms`.
+    /// The run exceeded its snooze limits. It was snoozed `count` times over a period of `total_ms`, and its task allows snoozing for
+    /// `limit_ms`.
     SnoozedTooOften { count: u32, total_ms: u64, limit_ms: u64, message: String },
-    /// The run has lost as many workers as it may.
+    /// The run has lost its worker too many times.
     WorkerLost,
-    /// The worker of an at-most-once attempt was lost after the start.
+    /// The worker was lost after it had started an at-most-once attempt.
     Lost(Cause),
-    /// The worker of a lost run has returned, and does not know the outcome either.
+    /// The worker of a lost run has returned, but even the worker does not know the run's outcome.
     OutcomeUnknown(Cause),
     /// The operator `by` has set the outcome of a lost run.
     Resolved { outcome: LostRunOutcome, by: String },
     /// An operator has retried the run.
     Retried,
-    /// Catch-up runs start at least this many milliseconds apart.
+    /// The run is delayed, because catch-up runs must start at least this many milliseconds apart.
     CatchUpInterval(u64),
-    /// A run that this one needs can never exist.
+    /// The run depends on an upstream run that can never exist.
     NeedImpossible(NeedSummary),
-    /// These needs were still unmet at the end of the wait.
+    /// The run gave up waiting, because these upstream occurrences did not finish in time.
     NeedsUnmet(Vec<NeedSummary>),
-    /// The results of the needed runs have this many bytes, which is too much.
+    /// The results of the upstream runs exceed the size limit for inputs. The value is their total size in bytes.
     InputsTooLarge(u64),
-    /// A run on each worker has found no worker.
+    /// The task should run on every matching worker, but no worker matches.
     NoWorkerMatches,
-    /// A run on each worker has found more workers than it may have children.
+    /// The task should run on every matching worker, but the number of these workers exceeds the limit on child runs.
     TooManyWorkers,
-    /// A run on each worker would give its task too many unfinished children.
+    /// Creating a child run for every matching worker would exceed the task's limit on unfinished child runs.
     TooManyChildren,
     /// All children of the run have ended, possibly because the cluster stopped them.
     ChildrenEnded(Children, Option<StopReason>),
-    /// The worker of a child cannot take it.
+    /// This is a child run, and the worker that it is bound to is not available.
     WorkerAbsent(WorkerAbsence),
-    /// A child was skipped, because this earlier child has not ended on the same worker.
+    /// The child run was skipped, because an earlier child run on the same worker has not ended. The value is the id of the earlier run.
     Overlap(RunId),
 }
 
@@ -80,17 +82,17 @@ pub enum RequeueReason {
     Snoozed { delay_ms: u64, message: String },
     /// The worker did not start the attempt, and sent this message.
     Refused(String),
-    /// The worker was shut down, or was lost before the start was granted.
+    /// The worker was shut down, or it was lost before it was given permission to start the attempt.
     Interrupted(Cause),
-    /// The worker was lost. The number counts the run's losses so far.
+    /// The worker was lost. The number says how many workers have been lost during this run so far.
     AttemptLost(u32, Cause),
-    /// The worker was lost, but the attempt may only have waited there.
+    /// The worker was lost after it had prefetched the run, so the attempt may never have started.
     PrefetchLost(Cause),
     /// The worker was lost, but the action goes on, and another worker can reattach to it.
     AwaitsReattach(Cause),
 }
 
-/// What has ended an attempt that did not succeed.
+/// The reason why an attempt ended without success.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Cause {
     /// The worker has reported this message.
@@ -107,19 +109,19 @@ pub enum Cause {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum StopReason {
-    /// A caller has cancelled it.
+    /// A caller has cancelled the run.
     Cancelled,
-    /// Its task was dequeued.
+    /// The run's task was dequeued.
     Dequeued,
-    /// A later occurrence replaces it.
+    /// A later occurrence replaces the run.
     Replaced,
-    /// A manual run replaces it.
+    /// A manual run replaces the run.
     ReplacedManually,
-    /// It has not finished within this many milliseconds of its scheduled time.
+    /// The run has not finished within this many milliseconds of its scheduled time.
     Deadline(u64),
-    /// It was lost, and the cluster no longer waits for its result.
+    /// The run was lost, and the cluster no longer waits for its result.
     NeverReported,
-    /// This many other children of its parent have failed.
+    /// Too many other child runs of the same parent have failed. The value is the number of failures.
     SiblingsFailed(u32),
 }
 
@@ -133,48 +135,48 @@ impl StopReason {
     }
 }
 
-/// Why the worker of a child cannot take it.
+/// The reason why a child run cannot be assigned to the worker that it is bound to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WorkerAbsence {
     /// Name of the worker.
     pub worker: String,
     /// What has happened to the worker.
     pub kind: AbsenceKind,
-    /// Whether the child is skipped. Otherwise it waits for the worker, and then fails.
+    /// If true, the child run is skipped. If false, the child run waits for the worker, and fails if the worker does not return in time.
     pub skips_child: bool,
 }
 
-/// What has happened to the worker of a child.
+/// Why a child run's worker is unavailable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AbsenceKind {
-    /// An operator has drained it.
+    /// An operator has drained the worker.
     Drained,
-    /// The cluster no longer remembers it.
+    /// The cluster no longer has a record of the worker.
     Left,
-    /// It has had no contact since this time.
+    /// The worker has had no contact with the cluster since this time.
     Disconnected(Timestamp),
-    /// It is closing its session.
+    /// The worker is closing its session.
     Stopped,
-    /// Its labels or queues no longer fit the task.
+    /// The worker's labels or queues no longer match the task.
     Mismatch,
 }
 
-/// The name of a needed task, and what has become of the needed occurrence.
+/// Summary of one dependency of a run: the upstream task's name, and the state of the required occurrence.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NeedSummary(pub String, pub NeedProgress);
 
-/// What has become of a needed occurrence.
+/// State of an upstream occurrence that a run depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NeedProgress {
-    /// Its task was dequeued.
+    /// The upstream task was dequeued.
     Dequeued,
-    /// Its task has no occurrence that is early enough.
+    /// The upstream task has no occurrence at or before the downstream run's scheduled time.
     NoOccurrence,
     /// The occurrence at this time has no run.
     NoRun(Timestamp),
     /// The occurrence at this time has finished, and its run is deleted.
     Finished(Timestamp),
-    /// It has this run.
+    /// The occurrence has a run, which the fields describe.
     Run { number: u64, state: RunState, ended_at: Option<Timestamp> },
 }
 
@@ -186,33 +188,33 @@ pub enum NoRunReason {
     Paused(String),
     /// The task was dequeued.
     Dequeued,
-    /// The task got another schedule before the occurrence could start.
+    /// The task's schedule was changed before the occurrence could start.
     Rescheduled,
     /// New time zone data or a new release has removed the occurrence from the schedule.
     NoLongerScheduled,
-    /// The calendar with this name closes the time.
+    /// The calendar with this name is closed at the time of the occurrence.
     Closed(String),
-    /// The task had to start by this time.
+    /// The task did not start by this deadline.
     Expired(Timestamp),
     /// A single occurrence was too late. `grace_ms` is absent under the missed-run policy `skip`.
     Late { late_ms: u64, grace_ms: Option<u64> },
-    /// Several occurrences were later than the grace period.
+    /// Several occurrences were late by more than the grace period.
     BeyondGrace,
-    /// This missed-run policy did not select the occurrences.
+    /// The task's missed-run policy, given here, dropped the occurrences.
     MissedPolicy(MissedRunPolicy),
-    /// The task has as many unfinished runs as it may.
+    /// The task already has the maximum number of unfinished runs.
     TooManyRuns,
-    /// The run with this number has not ended, under the overlap policy `skip`.
+    /// The overlap policy is `skip`, and the run with this number has not ended.
     Overlap(u64),
-    /// A run waits already, under the overlap policy `queue-one`.
+    /// The overlap policy is `queue-one`, and another run is already waiting.
     OneQueued,
-    /// The run with this number still waits for a worker, and the task does not catch up.
+    /// The run with this number is still waiting for a worker, and the task's missed-run policy is `skip`.
     Unserved(u64),
     /// This upstream task no longer exists.
     UpstreamDeleted(TaskId),
-    /// This upstream task runs only once, so there is no series of runs to run after.
+    /// The task is set to run after each run of this upstream task, but the upstream task runs only once.
     UpstreamRunsOnce(TaskId),
-    /// This upstream task has as many downstream tasks as it may.
+    /// This upstream task already has the maximum number of downstream tasks.
     UpstreamFull(TaskId),
     /// The upstream task has ended in this state, which is not the required outcome.
     UpstreamOutcome(TaskId, TaskState, RequiredOutcome),
@@ -222,8 +224,8 @@ pub enum NoRunReason {
     UpstreamEnded(String, TaskState),
     /// All upstream tasks had ended before this task began to wait.
     AllUpstreamEnded,
-    /// Too many upstream runs waited for a run of this task when this one ended.
+    /// No run was created for the given upstream run, because the task already had the maximum backlog of upstream runs to follow.
     UpstreamBacklog(RunId),
-    /// The results of the upstream tasks have this many bytes, which is too much.
+    /// The results of the upstream tasks exceed the size limit for inputs. The value is their total size in bytes.
     InputsTooLarge(u64),
 }

@@ -1,7 +1,7 @@
 //! The states of a run.
 //!
-//! All runs that have yet to start share one state, and a [`WaitReason`] says what holds them up. A feature that makes runs wait adds a
-//! reason, not a state, so code that only asks whether a run has started need not know the feature.
+//! All runs that have yet to start share one state, and a [`WaitReason`] says what holds them up. If a new feature makes runs wait, it adds
+//! a reason instead of a state. Code can therefore check whether a run has started without knowing about that feature.
 
 use crate::ids::{AttemptToken, SessionId};
 use crate::time::Timestamp;
@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub enum RunState {
     /// The run waits for its first or next attempt.
     Pending(WaitReason),
-    /// Assigned to a session, but not yet granted to start ([`crate::workers::lease::needs_grant`]).
+    /// The run is assigned to a worker, but the cluster has not yet granted permission to start it
+    /// ([`crate::workers::lease::needs_grant`]).
     Assigned {
         /// Attempt.
         token: AttemptToken,
@@ -26,7 +27,7 @@ pub enum RunState {
         /// Session of the worker.
         session: SessionId,
     },
-    /// A parent whose children have not all ended.
+    /// The run is a parent run that waits for its child runs to end.
     Expanded,
     /// Outcome unknown: the worker was lost after it started an at-most-once attempt.
     Lost {
@@ -41,38 +42,39 @@ pub enum RunState {
     Terminated,
 }
 
-/// What a pending run waits for, in the order in which `apply` checks it. A run has only the first reason that applies.
+/// The reason why a pending run is waiting. `apply` checks the reasons in the order of the variants, and stores only the first reason that
+/// applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WaitReason {
-    /// An instant: the time of its next try, or the end of a snooze.
+    /// The run waits for the time of its next try, or for the end of a snooze.
     Delayed {
         /// Earliest start.
         until: Timestamp,
     },
-    /// An earlier run of the same task.
+    /// The run waits for an earlier run of the same task to end.
     Deferred,
-    /// The runs of other tasks that it needs ([`crate::dependencies::needs`]).
+    /// The run waits for the upstream runs that it depends on ([`crate::dependencies::needs`]).
     Needing {
-        /// Time at which the run gives up and fails.
+        /// Time at which the run stops waiting and fails.
         until: Timestamp,
     },
-    /// The end of an earlier unique task with the same name.
+    /// The run waits for an earlier unique task with the same name to end.
     Successor,
-    /// The end of its task's pause.
+    /// The run waits for its paused task to be resumed.
     Paused,
-    /// The return of its worker. Only a child run is bound to one worker.
+    /// The run waits for its worker to return. This applies only to child runs, because only they are bound to a specific worker.
     Absent {
-        /// Time at which the run fails or is skipped.
+        /// If the worker has not returned by this time, the run fails or is skipped.
         until: Timestamp,
     },
-    /// The capacity or the rate of its group.
+    /// The run waits because its group has reached its concurrency limit or rate limit.
     Blocked,
-    /// A free slot on a worker, and nothing else. The dispatcher sees only these runs.
+    /// The run waits only for a free slot on a worker. The dispatcher considers only runs in this state.
     Ready,
 }
 
 impl RunState {
-    /// Returns the state's name in API, command line and docs.
+    /// Returns the state's name as it appears in the API, on the command line and in the docs.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Pending(_) => "PENDING",
@@ -131,7 +133,7 @@ pub enum LostRunOutcome {
 }
 
 impl LostRunOutcome {
-    /// Returns the outcome's name in API and command line.
+    /// Returns the name that the API and the command line use for this outcome.
     pub fn as_str(self) -> &'static str {
         match self {
             LostRunOutcome::Failed => "failed",
@@ -141,7 +143,7 @@ impl LostRunOutcome {
     }
 }
 
-/// The index of ended runs that a run belongs to.
+/// Ended runs are listed in one of two indexes, depending on their outcome. This type names the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum RunOutcome {

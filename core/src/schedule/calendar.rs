@@ -1,8 +1,9 @@
 //! Wall-clock rules: YEARLY, MONTHLY, WEEKLY, DAILY, and cron with fixed hours.
 //!
-//! All times here are local times, as if the clock had neither gaps nor folds; `rule.rs` maps them to instants. A period (year, month, week
-//! or day) belongs to the rule if its distance to the first period is a multiple of the interval. The search computes the next selected day
-//! and period directly. Its cost does not depend on the distance to the start, and a year without occurrences costs one step.
+//! All times here are local times, as if clock changes never skipped or repeated any time. `rule.rs` maps these times to instants. A period
+//! (year, month, week or day) belongs to the rule if its distance to the first period is a multiple of the interval. The search computes
+//! the next selected day and period directly. Its cost does not depend on how long ago the rule started, and a year without occurrences
+//! costs one step.
 
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
@@ -10,10 +11,10 @@ use super::positions::BySetPositions;
 use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::times::TimesOfDay;
 
-/// Cost of counting the days of a period, in steps.
+/// Cost of counting the days in one period (year, month, week or day), in steps of the search budget.
 const DAY_COUNTING_STEP_COST: u32 = 4;
 
-/// The unit of the interval.
+/// The unit of a recurrence rule's INTERVAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Period {
     /// Calendar years.
@@ -22,7 +23,7 @@ pub(super) enum Period {
     Month,
     /// Weeks that start on this weekday (Monday is 0).
     Week {
-        /// WKST.
+        /// First weekday of the week (WKST in RFC 5545).
         start: u8,
     },
     /// Days.
@@ -35,7 +36,7 @@ impl Period {
         match self {
             Period::Year => civil::year_from_day(day),
             Period::Month => civil::month_from_day(day),
-            // Day -3, a Monday, is the first day of week 0 for weeks that start on Monday.
+            // Add 3 because day -3 (1969-12-29) was a Monday. If weeks start on Monday, week 0 begins on that day.
             Period::Week { start } => (day + 3 - i64::from(start)).div_euclid(7),
             Period::Day => day,
         }
@@ -55,17 +56,17 @@ impl Period {
 /// A wall-clock rule.
 #[derive(Clone, Debug)]
 pub(super) struct WallClockRule {
-    /// Unit of the interval.
+    /// The unit in which `interval` is counted, such as days.
     pub(super) period: Period,
-    /// Interval in periods, at least 1.
+    /// The rule's INTERVAL, at least 1. A value of n selects every nth year, month, week or day.
     pub(super) interval: i64,
     /// The selected days.
     pub(super) days: SelectedDays,
     /// The selected times of day.
     pub(super) times: TimesOfDay,
-    /// The members of each period that BYSETPOS keeps.
+    /// The BYSETPOS filter, which picks candidate times by their position within each period.
     pub(super) positions: BySetPositions,
-    /// Start of the rule, as a local second. No occurrence is earlier.
+    /// Start of the rule, in seconds since 1970 on the local clock. No occurrence is earlier.
     pub(super) start: i64,
     /// The last local second at which the rule can occur.
     pub(super) end: i64,
@@ -98,7 +99,8 @@ impl WallClockRule {
     fn next_with_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut day = from.div_euclid(DAY_S);
         loop {
-            // The occurrence is on a selected day: evaluate the whole period of the next one.
+            // An occurrence can only fall on a selected day, so skip to the next selected day and evaluate the whole period that contains
+            // it.
             day = self.next_day(day, steps)?;
             steps.consume(self.positions.cost(), day * DAY_S)?;
             let (first, end) = self.period_bounds(day);
@@ -113,24 +115,25 @@ impl WallClockRule {
         }
     }
 
-    /// Returns how many members of a period are before local second `from`; `first` is the period's first day.
+    /// Counts a period's candidate times that lie before the local time `from`, without applying BYSETPOS. `first` is the period's first
+    /// day.
     fn count_candidates_before(&self, first: i64, from: i64) -> u64 {
         let day = from.div_euclid(DAY_S);
         if day < first {
             return 0;
         }
-        // At most one period: the search never evaluates past periods.
+        // This counts the days of at most one period, because the search never evaluates a period that ends before `from`.
         let whole = self.days.count(first, day) * self.times.len();
         if self.days.contains(day) { whole + self.times.count_before(from.rem_euclid(DAY_S)) } else { whole }
     }
 
-    /// Returns the first day of the period that contains `day`, and the first day after it.
+    /// Returns the first day of the period that contains `day`, and the first day after that period.
     fn period_bounds(&self, day: i64) -> (i64, i64) {
         let number = self.period.number_for_day(day);
         (self.period.start(number), self.period.start(number + 1))
     }
 
-    /// Returns the first selected day from `day` on in a period of the rule.
+    /// Returns the first selected day at or after `day`, skipping the periods that the rule's interval leaves out.
     fn next_day(&self, mut day: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let last = self.end.div_euclid(DAY_S).min(civil::LAST_DAY);
         loop {
@@ -151,7 +154,7 @@ impl WallClockRule {
         }
     }
 
-    /// Whether BYSETPOS removes every member of every period.
+    /// Whether BYSETPOS filters out all candidate times in every period, so that the rule never occurs.
     pub(super) fn bysetpos_excludes_all(&self) -> bool {
         if self.positions.keeps_all() {
             return false;
@@ -175,7 +178,8 @@ impl WallClockRule {
         not_after(found, self.end)
     }
 
-    /// Counts by days, because each day has the same times; skips the times before the start on the first day.
+    /// Returns the nth occurrence of a rule without BYSETPOS. The rule occurs at the same times on every selected day, so the search can
+    /// advance by whole days. On the first day, it skips the times before the rule's start.
     fn nth_without_bysetpos(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let first = self.start.div_euclid(DAY_S);
         let on_first = self.next_day(first, steps)? == first;
@@ -185,7 +189,7 @@ impl WallClockRule {
         Ok(day * DAY_S + self.times.nth_second(index % self.times.len()))
     }
 
-    /// Counts the members that BYSETPOS keeps in each period.
+    /// Returns the nth occurrence of a rule with BYSETPOS. It goes through the periods and counts the times that BYSETPOS keeps.
     fn nth_with_bysetpos(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut left = number;
         let mut day = self.start.div_euclid(DAY_S);
@@ -209,13 +213,13 @@ impl WallClockRule {
         }
     }
 
-    /// Returns the nth selected day, counted from 0 on the day the rule begins.
+    /// Returns the nth selected day since the rule's start. `number` is zero-based.
     fn nth_day(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut left = number;
         let mut day = self.start.div_euclid(DAY_S);
         loop {
             day = self.next_day(day, steps)?;
-            // Without an interval, whole years can be counted at once.
+            // If the interval is 1, no period is skipped, so the days of a whole year can be counted at once.
             let end = match self.interval {
                 1 => civil::year_start(civil::year_from_day(day) + 1),
                 _ => self.period_bounds(day).1,

@@ -9,9 +9,9 @@ use super::search::RemainingSearchSteps;
 use super::words;
 use crate::time::Timestamp;
 
-/// Local times listed per clock change; the rest is "and more".
+/// Maximum number of affected local times to list for one clock change. Further times are summarized as "and more".
 const LISTED_TIMES_MAX: usize = 4;
-/// Clock changes to examine: most zones have two a year, Morocco four.
+/// Maximum number of clock changes to examine. Most zones have two per year, and Morocco has four.
 const CHANGES_MAX: usize = 64;
 
 /// A clock change that affects a schedule.
@@ -19,9 +19,9 @@ const CHANGES_MAX: usize = 64;
 pub struct ClockChange {
     /// Time of the clock change.
     pub at: Timestamp,
-    /// Whether local times are skipped; otherwise they occur twice.
+    /// True if the clock jumps forward and skips local times. False if it goes back, so that local times occur twice.
     pub gap: bool,
-    /// When the first affected occurrence runs; `None` if it is dropped.
+    /// Time at which the first affected occurrence runs, or `None` if that occurrence is dropped.
     pub runs_at: Option<Timestamp>,
     /// One-line description.
     pub text: String,
@@ -30,11 +30,11 @@ pub struct ClockChange {
 /// How clock changes affect a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClockBehavior {
-    /// Not at all: there are no clock changes in the period, or the schedule has no local times.
+    /// The schedule is not affected, because the period has no clock changes, or because the schedule uses no local times.
     Untouched,
-    /// It follows the wall clock, so clock changes can move or drop occurrences.
+    /// The schedule follows the wall clock, so clock changes can move or drop occurrences.
     Wall,
-    /// It counts absolute time; the local clock only filters.
+    /// The schedule repeats after a fixed amount of elapsed time. Local time is used only to filter the occurrences.
     Absolute,
 }
 
@@ -87,7 +87,7 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     for (rule, instants) in set.wall_clock_rules() {
         let steps = &mut RemainingSearchSteps::default();
         let mut from = first;
-        // Find one more than are listed, to know whether to say "and more".
+        // Search for one more occurrence than can be listed, to find out whether the text needs "and more".
         for _ in 0..=LISTED_TIMES_MAX {
             let Ok(local) = rule.next_occurrence(from, steps) else { break };
             let instant = set.zone.local_to_instant(local, DstPolicy::Shift);

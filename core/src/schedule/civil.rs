@@ -19,7 +19,7 @@ const MONTH_STARTS: [[u16; 13]; 2] = [
 
 /// Returns the weekday (Monday is 0).
 pub(super) fn weekday_from_day(day: i64) -> u8 {
-    // 1970-01-01 was a Thursday; the remainder is below 7.
+    // Add 3 because 1970-01-01 was a Thursday. The cast is safe, because the remainder is below 7.
     (day + 3).rem_euclid(7) as u8
 }
 
@@ -33,16 +33,16 @@ pub(super) fn month_starts(leap: bool) -> &'static [u16; 13] {
     &MONTH_STARTS[usize::from(leap)]
 }
 
-/// Returns the first day of a year.
+/// Returns 1 January of `year`, in days since 1970-01-01.
 pub(super) fn year_start(year: i64) -> i64 {
     let before = year - 1;
     before * 365 + before.div_euclid(4) - before.div_euclid(100) + before.div_euclid(400) + FIRST_DAY
 }
 
-/// Returns the first day of the month with this number, counted from January of year 0.
+/// Returns the first day of `month`, which is a number of months since January of year 0.
 pub(super) fn month_start(month: i64) -> i64 {
     let year = month.div_euclid(12);
-    // The remainder is below 12.
+    // The index is in range, because the remainder is below 12.
     year_start(year) + i64::from(month_starts(is_leap(year))[month.rem_euclid(12) as usize])
 }
 
@@ -59,7 +59,7 @@ pub(super) fn year_from_day(day: i64) -> i64 {
     }
 }
 
-/// Returns the month that contains a day, counted from January of year 0.
+/// Returns the month that contains `day`, as a number of months since January of year 0.
 pub(super) fn month_from_day(day: i64) -> i64 {
     let (year, month, _) = date_from_day(day);
     year * 12 + i64::from(month) - 1
@@ -74,11 +74,11 @@ pub(super) fn date_from_day(day: i64) -> (i64, u8, u8) {
     while i64::from(starts[month - 1]) > day_of_year {
         month -= 1;
     }
-    // At most 12 and 31.
+    // The casts are safe, because the month is at most 12 and the day at most 31.
     (year, month as u8, (day_of_year - i64::from(starts[month - 1]) + 1) as u8)
 }
 
-/// Returns the day of a date, or `None` if the date does not exist or is outside of years 1 to 9999.
+/// Converts a date to days since 1970-01-01. Returns `None` if the date does not exist or is outside the years 1 to 9999.
 pub(super) fn day_from_date(year: i64, month: u8, day: u8) -> Option<i64> {
     if !(1..=9999).contains(&year) || !(1..=12).contains(&month) || day == 0 {
         return None;
@@ -91,7 +91,7 @@ pub(super) fn day_from_date(year: i64, month: u8, day: u8) -> Option<i64> {
 
 /// Returns the day of Western Easter Sunday.
 pub(super) fn easter(year: i64) -> i64 {
-    // The anonymous Gregorian computus.
+    // This is the well-known "anonymous Gregorian algorithm" for the date of Easter.
     let golden = year % 19;
     let century = year / 100;
     let epact = (century - century / 4 - (8 * century + 13) / 25 + 19 * golden + 15).rem_euclid(30);

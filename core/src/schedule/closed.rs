@@ -1,4 +1,4 @@
-//! Times that calendars close.
+//! Time intervals during which a calendar is closed, so that its tasks do not run.
 
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub struct Interval {
     pub to: Timestamp,
 }
 
-/// Joins touching and overlapping intervals, which must ascend, and drops empty ones.
+/// Merges intervals that touch or overlap, and drops empty intervals. The input must be sorted.
 pub(crate) fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
     let mut joined: Vec<Interval> = Vec::with_capacity(intervals.len());
     for interval in intervals.into_iter().filter(|interval| interval.from < interval.to) {
@@ -48,37 +48,37 @@ impl ClosedTimes {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Calendars {
     named: Vec<(String, Arc<ClosedTimes>)>,
-    /// The newest generation of any calendar when these were read.
+    /// The highest generation of any calendar in the cluster at the time when these calendars were read.
     generation: u64,
 }
 
 impl Calendars {
-    /// Returns the calendars of a task, in the order in which it names them. A missing calendar closes nothing.
+    /// Bundles a task's compiled calendars, in the order in which the task lists them. A calendar that is missing counts as always open.
     pub fn new(named: Vec<(String, Arc<ClosedTimes>)>, generation: u64) -> Self {
         Self { named, generation }
     }
 
-    /// Returns the newest generation of any calendar when these were read.
+    /// Returns the highest generation that any calendar in the cluster had when these calendars were read.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Whether the calendars close no time at all.
+    /// Whether all calendars are always open.
     pub fn is_empty(&self) -> bool {
         self.named.iter().all(|(_, closed)| closed.0.is_empty())
     }
 
-    /// Returns the end of the last closed interval of each calendar that has any.
+    /// Returns each calendar's name and the time at which its last closed interval ends. Calendars without closed intervals are left out.
     pub fn last_closed_times(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         self.named.iter().filter_map(|(name, closed)| Some((name.as_str(), closed.0.last()?.to)))
     }
 
-    /// Returns the first calendar that closes an instant, and its closed interval.
+    /// Returns the name of the first calendar that is closed at `at`, and the closed interval that contains `at`.
     pub fn closed_interval_at(&self, at: Timestamp) -> Option<(&str, Interval)> {
         self.named.iter().find_map(|(name, closed)| Some((name.as_str(), closed.closed_interval_at(at)?)))
     }
 
-    /// Returns the start of the first closed interval of any calendar that starts after an instant.
+    /// Returns the earliest time after `after` at which one of the calendars closes.
     pub fn next_closed_start(&self, after: Timestamp) -> Option<Timestamp> {
         self.named.iter().filter_map(|(_, closed)| closed.next_closed_start(after)).min()
     }

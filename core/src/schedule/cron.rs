@@ -27,9 +27,9 @@ pub fn expand_cron_macro(text: &str) -> &str {
 /// A parsed cron expression.
 #[derive(Clone, Debug)]
 pub(super) enum Cron {
-    /// `@every D`: an interval in milliseconds from the Unix epoch.
+    /// `@every D`: occurs at a fixed interval, counted from the Unix epoch. The value is the interval in milliseconds.
     Every(u64),
-    /// Days and times; an occurrence of any of them counts.
+    /// One entry for each expression in a semicolon-separated list. The schedule occurs whenever any of the expressions matches.
     Fields(Vec<ExpressionFields>),
 }
 
@@ -38,20 +38,21 @@ pub(super) enum Cron {
 pub(super) struct ExpressionFields {
     /// The days.
     pub(super) days: SelectedDays,
-    /// The times of each day.
+    /// The times of day that the expression selects.
     pub(super) times: TimesOfDay,
-    /// Whether the hours are fixed. Such a rule follows the wall clock, any other absolute time.
+    /// Whether the hour field names specific hours, as opposed to a wildcard or an interval. If true, the rule follows the wall clock
+    /// across clock changes. If false, it follows elapsed time.
     pub(super) fixed_hours: bool,
-    /// The day fields, for `explain`.
+    /// The parsed fields that select days. They are kept so that `explain` can describe the expression.
     pub(super) rule: DayRule,
 }
 
 impl Cron {
-    /// Parses an expression, or several that are separated by semicolons; `H` is a hash of `key`.
+    /// Parses one cron expression, or several expressions separated by semicolons. The value of an `H` field is derived from a hash of
+    /// `key`.
     ///
     /// # Errors
-    ///
-    /// When an expression is malformed, or no year has a matching day.
+    /// Fails if an expression is malformed, or if it matches no day in any year.
     pub(super) fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         check_size("cron", "the length of the expression in bytes", text.len(), EXPR_BYTES_MAX)?;
         check_size("cron", "the number of expressions", text.split(';').count(), EXPRS_MAX)?;
@@ -124,9 +125,9 @@ struct Field {
     name: &'static str,
     least: u8,
     most: u8,
-    /// Upper limit for `H`.
+    /// Highest value that the hash placeholder `H` can choose in this field.
     hash_most: u8,
-    /// Names of the numbers, from `least` on.
+    /// Names that can be written instead of numbers, such as `jan`. The first name stands for the number `least`.
     names: &'static [&'static str],
     example: &'static str,
 }
@@ -145,7 +146,7 @@ const MONTH_DAY: Field = Field {
     name: "day",
     least: 1,
     most: 31,
-    // Every month has 28 days.
+    // The hash placeholder `H` chooses the 28th at the latest, so that the chosen day exists in every month.
     hash_most: 28,
     names: &[],
     example: "1 to 31, L, L-3, LW, L-3W or 15W, for example 1,15",
@@ -170,9 +171,9 @@ const WEEKDAY: Field = Field {
 /// The numbers that a field selects.
 #[derive(Clone, Copy, Default)]
 struct FieldValues {
-    /// Bit n is number n.
+    /// Bit n is set if the number n is selected.
     bits: u64,
-    /// Whether it contains a `*`, a `?` or an `H` with a step: such a field means an interval, not fixed values.
+    /// Whether the field contains `*`, `?`, or an `H` with a step. Such a field expresses an interval instead of fixed values.
     stepped: bool,
 }
 
@@ -181,7 +182,7 @@ impl Field {
         ScheduleError::invalid("cron", self.name, item, self.example)
     }
 
-    /// Parses a list.
+    /// Parses the field's comma-separated list of items.
     fn parse(&self, text: &str, key: &str) -> Result<FieldValues, ScheduleError> {
         let mut numbers = FieldValues::default();
         for item in text.split(',') {
@@ -203,7 +204,8 @@ impl Field {
             return self.parse_hashed_value(bounds, step, key).ok_or_else(bad);
         }
         let wildcard = matches!(range, "*" | "?");
-        // 0 and 7 are both Sunday: without this, a wildcard with a step would count it twice.
+        // In the weekday field, end open ranges at 6 instead of 7. Both 0 and 7 mean Sunday, so a wildcard with a step would otherwise
+        // count Sunday twice.
         let most = if self.most == 7 { 6 } else { self.most };
         let (first, last) = if wildcard {
             (self.least, most)
@@ -253,7 +255,7 @@ impl Field {
     }
 }
 
-/// Parses the year field; `None` allows all years.
+/// Parses the year field. Returns `None` if the field allows all years.
 fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
     if matches!(text, "*" | "?") {
         return Ok(None);
@@ -279,8 +281,9 @@ fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
     Ok(Some(years))
 }
 
-/// Whether a day field allows all days; then only the other day field restricts. As in most schedulers, but not in Vixie cron, a step is a
-/// restriction: `*/2` selects every odd day, whatever the weekday field says.
+/// Whether the day-of-month or weekday field allows all days, so that only the other of the two fields restricts the days. A step such as
+/// `*/2` does not count as a wildcard: it selects every odd day, whatever the weekday field says. Most schedulers do the same, but Vixie
+/// cron does not.
 fn is_wildcard(text: &str) -> bool {
     matches!(text, "*" | "?" | "*/1" | "?/1")
 }
@@ -290,12 +293,13 @@ fn parse_small_number(text: &str) -> Option<u8> {
     ((1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit())).then(|| text.parse().ok()).flatten()
 }
 
-/// Returns a mask with every `step`th bit from `first` to `last`, which is at most 63.
+/// Returns a mask in which every `step`th bit from `first` to `last` is set. `last` must be at most 63.
 pub fn range_bits(first: u8, last: u8, step: u8) -> u64 {
     (first..=last).step_by(usize::from(step)).fold(0, |bits, n| bits | 1 << n)
 }
 
-/// Hashes a task's name for a field (FNV-1a, then a mixer). Never change it: every task with an `H` would move.
+/// Hashes a task's name together with a cron field's name, using FNV-1a followed by a bit mixer. Never change this function, because every
+/// task that uses `H` would get different run times.
 fn stable_hash(key: &str, field: &str) -> u64 {
     let mut hash = Fnv::default();
     for part in [field.as_bytes(), &[0], key.as_bytes()] {
@@ -307,15 +311,15 @@ fn stable_hash(key: &str, field: &str) -> u64 {
 /// The day-of-month field.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct MonthDays {
-    /// Whether it allows all days.
+    /// Whether the field allows all days.
     pub(super) wildcard: bool,
-    /// Bit d is day d.
+    /// Bit d is set if day d of the month is selected.
     pub(super) days: u32,
-    /// Bit n is the nth day before the last one: `L` is bit 0.
+    /// Bit n selects the day that lies n days before the last day of the month. `L` sets bit 0.
     pub(super) back: u32,
-    /// Bit d is the working day nearest to day d.
+    /// Bit d selects the working day nearest to day d. For example, `15W` sets bit 15.
     pub(super) nearest: u32,
-    /// Bit n is the working day nearest to the nth day before the last one: `LW` is bit 0.
+    /// Like `back`, but each bit selects the nearest working day. `LW` sets bit 0, and `L-3W` sets bit 3.
     pub(super) nearest_back: u32,
 }
 
@@ -346,7 +350,8 @@ impl MonthDays {
         Ok(field)
     }
 
-    /// Whether a day is selected, counted from 1 in a month of `length` days. `weekday_of` returns a day's weekday (Monday is 0).
+    /// Whether the field selects `day` in a month that has `length` days. Days are numbered from 1. `weekday_of` returns a day's weekday
+    /// (Monday is 0).
     fn selects(&self, day: i64, length: i64, weekday_of: impl Fn(i64) -> u8) -> bool {
         let nearest = |wanted: i64| match weekday_of(wanted) {
             5 if wanted > 1 => wanted - 1,
@@ -368,20 +373,20 @@ impl MonthDays {
 /// The weekday field.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Weekdays {
-    /// Whether it allows all days.
+    /// Whether the field allows all weekdays.
     pub(super) wildcard: bool,
-    /// Bit w is weekday w (Monday is 0).
+    /// Bit w is set if weekday w is selected (Monday is 0).
     pub(super) days: u8,
-    /// Bit w is the last weekday w of the month.
+    /// Bit w selects the last occurrence of weekday w in the month, such as the last Friday.
     pub(super) last: u8,
-    /// For each weekday, bit n is its nth occurrence in the month.
+    /// One mask per weekday. Bit n selects the nth occurrence of that weekday in the month, such as the second Friday.
     pub(super) nth: [u8; 7],
 }
 
 impl Weekdays {
     fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let mut field = Self { wildcard: is_wildcard(text), ..Self::default() };
-        // Cron weeks start on Sunday, ours on Monday.
+        // Convert the weekday number, because cron uses 0 for Sunday and this crate uses 0 for Monday.
         let ours = |cron: u8| (cron + 6) % 7;
         for item in text.split(',') {
             let bad = || WEEKDAY.invalid(item);
@@ -399,7 +404,7 @@ impl Weekdays {
         Ok(field)
     }
 
-    /// Whether a day is selected, counted from 1 in a month of `length` days.
+    /// Whether the field selects `day` in a month that has `length` days. Days are numbered from 1.
     fn selects(&self, day: i64, length: i64, weekday: u8) -> bool {
         self.days & (1 << weekday) != 0
             || (self.last & (1 << weekday) != 0 && day + 7 > length)
@@ -410,18 +415,19 @@ impl Weekdays {
 /// The fields that select days.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DayRule {
-    /// Bit m is month m.
+    /// Bit m is set if month m is selected (January is 1).
     pub(super) months: u16,
     pub(super) month_days: MonthDays,
     pub(super) weekdays: Weekdays,
-    /// Whether a day must match both day fields: `+` before the weekdays.
+    /// Whether a day must match both the day-of-month field and the weekday field. A `+` in front of the weekday field requests this.
     pub(super) both: bool,
-    /// `None` without a year field.
+    /// The selected years, or `None` if the expression allows all years.
     pub(super) years: Option<Years>,
 }
 
 impl DayRule {
-    /// Returns the selected days of all years. Those of a month depend only on its length and its first weekday.
+    /// Computes the selected days for all years. A month's selected days depend only on its length and its first weekday, so each such
+    /// combination is computed once.
     fn days(&self) -> SelectedDays {
         let by_shape =
             [28, 29, 30, 31].map(|length| [0, 1, 2, 3, 4, 5, 6].map(|first| self.days_in_month(length, first)));
@@ -438,8 +444,9 @@ impl DayRule {
         SelectedDays::new(of_year, Vec::new()).with_years(self.years)
     }
 
-    /// Returns the selected days of a month; bit 0 is the first. As in every cron, if both day fields are restricted, a day needs to match
-    /// only one of them, unless a `+` says otherwise.
+    /// Returns a month's selected days as a mask, where bit 0 is the first day. If both the day-of-month field and the weekday field are
+    /// restricted, a day needs to match only one of them, as in every cron. With a `+` in front of the weekday field, a day must match
+    /// both.
     fn days_in_month(&self, length: i64, first_weekday: i64) -> u32 {
         let both = self.both || self.month_days.wildcard || self.weekdays.wildcard;
         let weekday_of = |day: i64| (first_weekday + day - 1).rem_euclid(7) as u8;

@@ -1,7 +1,7 @@
 //! The days of a year that a rule selects.
 //!
 //! Apart from Easter, the selected days depend only on the kind of year: its first weekday, its length and, for week numbers, the length of
-//! the year before. All kinds are computed when the rule is compiled, so that a search only reads bits.
+//! the year before. The selected days for every kind of year are computed when the rule is compiled, so that a search only reads bits.
 
 use super::civil::{self, DAY_S};
 use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
@@ -19,7 +19,7 @@ impl DaySet {
         }
     }
 
-    /// Adds the days of a month that begins on day `first`; bit 0 is that day.
+    /// Adds the days of one month. `first` is the day of the year on which the month begins, and bit 0 of `days` stands for that day.
     pub(super) fn insert_month(&mut self, first: i64, days: u32) {
         let (word, shifted) = (first as usize / 64, u128::from(days) << (first % 64));
         self.0[word] |= shifted as u64;
@@ -38,12 +38,12 @@ impl DaySet {
         Self(std::array::from_fn(|i| self.0[i] | other.0[i]))
     }
 
-    /// Whether the set contains a day from 0 to 365.
+    /// Whether the set contains `day`, which must be between 0 and 365.
     pub(super) fn contains(&self, day: i64) -> bool {
         self.0[day as usize / 64] & (1 << (day % 64)) != 0
     }
 
-    /// Returns the nth day from `from` on, counted from 0.
+    /// Returns the nth day in the set that is at or after `from`. `number` is zero-based.
     fn nth_day_from(&self, from: i64, number: u64) -> Option<i64> {
         let mut left = number;
         for (word, bits) in self.0.iter().enumerate() {
@@ -66,7 +66,7 @@ impl DaySet {
         self.0 == [0; 6]
     }
 
-    /// Returns the first day from `day` on; `day` may be beyond the year.
+    /// Returns the first day in the set that is at or after `day`. `day` may lie past the end of the year.
     fn first_day_from(&self, day: i64) -> Option<i64> {
         if day >= 366 {
             return None;
@@ -80,7 +80,7 @@ impl DaySet {
         Some(word as i64 * 64 + i64::from(bits.trailing_zeros()))
     }
 
-    /// Counts the days in `from..to`; both are 0 to 366.
+    /// Counts the set's days in `from..to`. Both bounds must be between 0 and 366.
     fn count(&self, from: i64, to: i64) -> u32 {
         let below = |limit: i64, word: i64| match limit - word * 64 {
             n if n <= 0 => 0,
@@ -111,7 +111,8 @@ pub(super) struct YearKind {
 }
 
 impl YearKind {
-    /// Number of kinds: a leap year never follows a leap year.
+    /// Number of distinct year kinds: 7 weekdays times 3 combinations of `leap` and `after_leap`. The two flags are never both true,
+    /// because a leap year never follows a leap year.
     const COUNT: usize = 21;
 
     fn from_index(index: usize) -> Self {
@@ -148,7 +149,7 @@ impl Years {
     /// The years that the set can contain, as in systemd.
     pub(super) const RANGE: std::ops::RangeInclusive<i64> = 1970..=2199;
 
-    /// Adds a year of the range.
+    /// Adds a year, which must lie in `RANGE`.
     pub(super) fn insert(&mut self, year: i64) {
         let bit = year - Self::RANGE.start();
         self.0[bit as usize / 64] |= 1 << (bit % 64);
@@ -169,17 +170,17 @@ impl Years {
 #[derive(Clone, Debug)]
 pub(super) struct SelectedDays {
     kinds: Box<[DaySet; YearKind::COUNT]>,
-    /// Years with selected days; `None` for all.
+    /// The years to which the rule is restricted, or `None` if it applies in all years.
     years: Option<Years>,
-    /// Offsets to Easter Sunday; empty if the rule does not use Easter.
+    /// Selected days, given as offsets in days from Easter Sunday. Empty if the rule does not use Easter.
     easter: Vec<i16>,
 }
 
-/// The selected days of one year; a search keeps it while it stays in that year.
+/// The selected days of one specific year. A search caches this value until it moves on to another year.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SelectedDaysOfYear {
     number: i64,
-    /// The first day.
+    /// The first day of the year, in days since 1970-01-01.
     start: i64,
     /// The first day of the next year.
     pub(super) end: i64,
@@ -194,33 +195,33 @@ impl SelectedDaysOfYear {
 }
 
 impl SelectedDays {
-    /// Computes the days of all kinds of years. `easter` holds offsets to Easter Sunday, of a year at most; if it is not empty, it
-    /// restricts the days.
+    /// Precomputes the selected days by calling `of_kind` for every kind of year. If `easter` is not empty, a day must also lie at one of
+    /// these offsets from Easter Sunday. The offsets are in days and must not exceed one year.
     pub(super) fn new(of_kind: impl Fn(YearKind) -> DaySet, easter: Vec<i16>) -> Self {
         let mut kinds = Box::new([DaySet::default(); YearKind::COUNT]);
         for (index, days) in kinds.iter_mut().enumerate() {
             let kind = YearKind::from_index(index);
             *days = of_kind(kind);
             if !kind.leap {
-                // Removes day 365, which only a leap year has.
+                // Remove the 366th day (index 365), which only a leap year has.
                 days.0[5] &= !(1 << 45);
             }
         }
         Self { kinds, years: None, easter }
     }
 
-    /// Removes the days of all other years.
+    /// Restricts the selection to `years`. `None` allows all years.
     pub(super) fn with_years(self, years: Option<Years>) -> Self {
         Self { years, ..self }
     }
 
-    /// Returns the last day of the last selected year, if there is one.
+    /// Returns 31 December of the last selected year, or `None` if the years are not restricted.
     pub(super) fn end_of_last_selected_year(&self) -> Option<i64> {
         let last = self.years.as_ref()?.iter().next_back()?;
         Some(civil::year_start(last + 1) - 1)
     }
 
-    /// Whether no year has a selected day, Easter aside.
+    /// Whether the selection is empty for every possible year. Days that are selected relative to Easter are not taken into account.
     pub(super) fn is_empty(&self) -> bool {
         self.kinds.iter().all(DaySet::is_empty)
     }
@@ -232,7 +233,7 @@ impl SelectedDays {
             && self.kinds.iter().enumerate().all(|(i, days)| days.count(0, 366) == if i % 3 == 2 { 366 } else { 365 })
     }
 
-    /// Returns the largest number of selected days in a month, or in a year.
+    /// Returns the largest number of selected days in any month if `months` is true, or in any year otherwise.
     pub(super) fn max_days_per_period(&self, months: bool) -> u64 {
         let most_of = |(index, days): (usize, &DaySet)| {
             let starts = civil::month_starts(YearKind::from_index(index).leap);
@@ -259,13 +260,13 @@ impl SelectedDays {
         weekdays
     }
 
-    /// Returns the year that contains a day.
+    /// Returns the selected days for the year that contains `day`.
     pub(super) fn year_at(&self, day: i64) -> SelectedDaysOfYear {
         let number = civil::year_from_day(day);
         self.year(number, civil::year_start(number))
     }
 
-    /// Returns a year by its number; `start` is its first day.
+    /// Returns the selected days for the year `number`. `start` is the first day of that year.
     fn year(&self, number: i64, start: i64) -> SelectedDaysOfYear {
         let mut days = match &self.years {
             Some(years) if !years.contains(number) => DaySet::default(),
@@ -303,7 +304,8 @@ impl SelectedDays {
         self.next_from(&mut year, day, last, steps)
     }
 
-    /// Returns the first selected day in `day..=last`. `year` may be any year, and becomes the year of the result.
+    /// Returns the first selected day in `day..=last`. `year` is a cache: the caller may pass any year, and it is updated to the year that
+    /// contains the result.
     pub(super) fn next_from(
         &self,
         year: &mut SelectedDaysOfYear,

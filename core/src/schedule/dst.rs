@@ -1,40 +1,40 @@
-//! Handling of clock changes in schedules by local time.
+//! Policies for how schedules that use local time handle clock changes, such as daylight saving time.
 
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
-/// How a schedule by local time treats changes of the clock.
+/// How a schedule that uses local time handles clock changes, such as daylight saving time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum DstPolicy {
-    /// Moves skipped times to the first instant after the gap, and runs repeated times once. Applies to rules of days and longer, and to
-    /// cron with fixed hours; other schedules count absolute time.
+    /// If the clock skips a scheduled time, the task runs right after the gap. If the clock repeats a scheduled time, the task runs once.
+    /// This applies to RRULEs with a daily or longer period, and to cron expressions with fixed hours. Other schedules follow elapsed time.
     #[default]
     Shift,
     /// Like [`Shift`](Self::Shift), but drops skipped times.
     Skip,
-    /// Explicit policies for skipped and for repeated times. Applies to every cron expression, and to rules of days and longer.
+    /// Explicit policies for skipped and for repeated times. Applies to every cron expression, and to RRULEs with a daily or longer period.
     Exactly(SkippedTimePolicy, RepeatedTimePolicy),
 }
 
-/// When a local time that the clock skips runs.
+/// Decides when an occurrence runs if its local time does not exist, because the clock jumps forward.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SkippedTimePolicy {
-    /// At the first instant after the gap.
+    /// The occurrence runs right after the clock has jumped forward.
     Shift,
-    /// Later by the length of the gap: 02:30 becomes 03:30.
+    /// The occurrence is delayed by as much as the clock jumps forward. With a jump of one hour, 02:30 becomes 03:30.
     Later,
-    /// Not at all.
+    /// The occurrence does not run.
     Skip,
 }
 
-/// When a local time that the clock repeats runs.
+/// Decides when an occurrence runs if its local time happens twice, because the clock is set back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RepeatedTimePolicy {
-    /// The first time.
+    /// When a local time occurs twice, the task runs only the first time.
     First,
-    /// The second time.
+    /// The occurrence runs the second time that the clock shows its time.
     Second,
-    /// Both times.
+    /// If a clock change repeats the occurrence's local time, the occurrence runs both times.
     Both,
 }
 
@@ -63,7 +63,7 @@ impl DstPolicy {
         found.map_or("", |(_, word)| word)
     }
 
-    /// Returns when skipped times run.
+    /// Returns the policy for local times that a clock change skips.
     pub(super) fn skipped_time_policy(self) -> SkippedTimePolicy {
         match self {
             DstPolicy::Shift => SkippedTimePolicy::Shift,
@@ -72,7 +72,7 @@ impl DstPolicy {
         }
     }
 
-    /// Returns when repeated times run.
+    /// Returns the policy for local times that a clock change repeats.
     pub(super) fn repeated_time_policy(self) -> RepeatedTimePolicy {
         match self {
             DstPolicy::Shift | DstPolicy::Skip => RepeatedTimePolicy::First,

@@ -3,16 +3,16 @@
 use super::error::ScheduleError;
 use std::fmt::Write as _;
 
-/// Longest text of a duration in bytes.
+/// Maximum length of a duration string, in bytes.
 const DURATION_BYTES_MAX: usize = 64;
 /// Expected format, for error messages.
 const EXPECTED_FORMAT: &str = "a duration such as 500ms, 1s, 90m, 1h30m, 2d, 1w or PT5M";
 
-/// Units from long to short, in milliseconds.
+/// Each unit's suffix and its length in milliseconds, longest unit first.
 const UNITS: [(&str, u64); 6] =
     [("w", 604_800_000), ("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// Formats a duration approximately, in the largest unit of which it has at least two: `16 days`.
+/// Formats a duration approximately, for example as `16 days`. Uses the largest unit that gives a number of at least 2.
 pub fn format_approx_duration(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "s")];
     match units.into_iter().find(|(unit, _)| ms >= 2 * unit) {
@@ -24,11 +24,11 @@ pub fn format_approx_duration(ms: u64) -> String {
 /// Parses a duration into milliseconds.
 ///
 /// Accepts numbers with units from long to short (`1h30m`, `2d`, `500ms`, `1.5s`; units `w d h m s ms`) and ISO 8601 durations without
-/// years and months (`PT5M`, `P1DT12H`, `P2W`), because those have no fixed length. A day has 24 hours.
+/// years and months (`PT5M`, `P1DT12H`, `P2W`), because years and months have no fixed length. A day has 24 hours.
 ///
 /// # Errors
 ///
-/// When the text is malformed, has fractions of a millisecond, or exceeds 64 bits of milliseconds.
+/// Fails if the text is malformed, has fractions of a millisecond, or exceeds 64 bits of milliseconds.
 pub fn parse_duration(text: &str) -> Result<u64, ScheduleError> {
     let trimmed = text.trim();
     let bad = || ScheduleError::invalid("duration", "value", text, EXPECTED_FORMAT);
@@ -74,7 +74,7 @@ fn parse_units(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     Some(total)
 }
 
-/// Returns `number`, which may have a decimal fraction, times `unit_ms`; `None` if the result is not a whole number.
+/// Parses `number`, which may have a decimal fraction, and multiplies it by `unit_ms`. Returns `None` if the product is not a whole number.
 fn parse_scaled_number(number: &str, unit_ms: u64) -> Option<u64> {
     let (whole, fraction) = match number.split_once('.') {
         Some((_, "")) => return None,

@@ -27,7 +27,7 @@ pub enum ScheduleError {
         /// Accepted values, with an example.
         expected: &'static str,
     },
-    /// Parts that exclude each other.
+    /// The schedule has parts that cannot be used together.
     #[error("{form}: {what}: {instead}")]
     Contradiction {
         /// Form of schedule.
@@ -42,7 +42,7 @@ pub enum ScheduleError {
     TooBig {
         /// Form of schedule.
         form: &'static str,
-        /// What is too big, with its unit.
+        /// Description of the quantity that exceeds the limit, including its unit.
         what: &'static str,
         /// Actual size.
         size: u64,
@@ -77,7 +77,7 @@ pub enum ScheduleError {
     },
 }
 
-/// Longest quote of the caller's text in a message.
+/// Maximum number of characters of the caller's input that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 60;
 
 /// Returns `text`, shortened for use in a message.

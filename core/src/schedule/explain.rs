@@ -17,9 +17,9 @@ use super::zone::{Zone, Zones};
 use crate::time::Timestamp;
 use rrule::Frequency;
 
-/// Note for rules that select only a fifth weekday.
+/// Note that is appended if a rule selects only a day such as the fifth Monday, which some months do not have.
 const SKIPPED_MONTHS_NOTE: &str = " (months without it are skipped)";
-/// Dates that are listed; more are only counted.
+/// Maximum number of dates that a description lists. If there are more dates, the description gives only their number.
 const LISTED_DATES_MAX: usize = 3;
 
 /// Describes a schedule in one line.
@@ -28,7 +28,7 @@ const LISTED_DATES_MAX: usize = 3;
 ///
 /// # Errors
 ///
-/// When the schedule does not compile.
+/// Fails if the schedule does not compile.
 pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result<String, ScheduleError> {
     Recurrence::compile(schedule, hash_key, zones)?;
     Ok(match schedule {
@@ -111,7 +111,8 @@ fn short_months_note(days: u32, months: u16) -> String {
     skipped_period_name(days, months).map_or_else(String::new, |what| format!(" ({what} without it are skipped)"))
 }
 
-/// Describes the day fields and the month field of a cron expression; empty without restrictions.
+/// Returns two phrases for a cron expression: one for its day fields and one for its month field. A phrase is empty if its fields allow all
+/// values.
 fn describe_cron_days(rule: &DayRule) -> (String, String) {
     let mut by_day = Vec::new();
     let days = &rule.month_days;
@@ -164,7 +165,7 @@ fn describe_cron_days(rule: &DayRule) -> (String, String) {
         (false, false) if rule.both => {
             vec![format!("{}, only on {}", format_list(&by_weekday, "or"), format_list(&by_day, "or"))]
         }
-        // A day needs to match only one of the fields.
+        // List both day fields as alternatives, because a day needs to match only one of them.
         (false, false) => [by_day, by_weekday].concat(),
     };
     let on = if either.is_empty() { String::new() } else { format!(" on {}", format_list(&either, "or")) };
@@ -175,7 +176,7 @@ fn describe_cron_days(rule: &DayRule) -> (String, String) {
     (on, months)
 }
 
-/// Describes an RRULE; `local` is the local time at its start.
+/// Describes an RRULE. `local` is `dtstart` converted to local time.
 fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String {
     let (mut text, implied) = match parts.freq {
         Frequency::Hourly | Frequency::Minutely | Frequency::Secondly => describe_absolute_frequency(parts),
@@ -234,12 +235,13 @@ fn describe_wall_clock_frequency(parts: &RruleParts, local: i64) -> String {
     format!("{}{comma} {times}", format_interval(parts.interval, unit_name(parts.freq)))
 }
 
-/// Describes the frequency of a rule on absolute time. Also returns whether its minutes or seconds come from the start.
+/// Describes the frequency of an HOURLY, MINUTELY or SECONDLY rule. The returned flag is true if the rule takes its minutes or seconds from
+/// its start time instead of specifying them.
 fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
     let mut text = format_interval(parts.interval, unit_name(parts.freq));
     let (minutes, seconds) = (parts.minutes != 0, parts.seconds != 0);
     let at = |unit: &str, mask: u64| format_unit_values(unit, mask);
-    // Parts that are finer than the frequency say when the rule occurs in each period.
+    // Rule parts with a smaller unit than the frequency, such as BYMINUTE in an HOURLY rule, give the times within each period.
     let finer: &[_] = match parts.freq {
         Frequency::Hourly => &[("minute", parts.minutes), ("second", parts.seconds)],
         Frequency::Minutely => &[("second", parts.seconds)],
@@ -333,7 +335,7 @@ fn describe_easter_offset(offset: i16) -> String {
     }
 }
 
-/// Describes the day that a rule without day parts takes from its start.
+/// Describes the day on which a rule occurs if the rule specifies no days. The day is then derived from the rule's start date.
 fn describe_implied_day(parts: &RruleParts, local: i64) -> Option<String> {
     let day = local.div_euclid(DAY_S);
     let (_, month, month_day) = civil::date_from_day(day);

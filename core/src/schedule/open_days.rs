@@ -1,8 +1,8 @@
-//! Moves occurrences from closed days to open ones.
+//! Moves occurrences from days on which a calendar is closed to open days.
 //!
 //! For example, a report that is due on the last working day of a month must not fall on a holiday. The occurrence moves to the same time
-//! on the nearest open day before or after it. With at most one occurrence a day, occurrences keep their order, so the first one that moves
-//! past an instant is the next one.
+//! on the nearest open day before or after it. Such a schedule has at most one occurrence per day, so moving never changes the order of the
+//! occurrences. A search can therefore stop at the first occurrence whose moved time is late enough.
 
 use super::civil::{DAY_S, from_unix_seconds, to_unix_seconds};
 use super::closed::Calendars;
@@ -10,7 +10,8 @@ use super::dst::DstPolicy;
 use super::zone::Zone;
 use crate::time::Timestamp;
 
-/// Largest distance of a move, in days. Without an open day in this range, the occurrence stays and is skipped.
+/// Maximum number of days by which an occurrence is moved. If there is no open day within this distance, the occurrence keeps its time and
+/// is skipped.
 const MOVE_DAYS_MAX: i64 = 366;
 
 /// The open and closed days of a schedule, in local time.
@@ -21,7 +22,8 @@ pub(super) struct OpenDayFinder<'a> {
 }
 
 impl OpenDayFinder<'_> {
-    /// Returns `at` if it is open, else the same time on the nearest open day in this direction.
+    /// Returns `at` if all calendars are open then. Otherwise returns the same local time on the nearest open day. `direction` is 1 to
+    /// search forwards and -1 to search backwards.
     pub(super) fn nearest_open(&self, at: Timestamp, direction: i64) -> Timestamp {
         if self.calendars.closed_interval_at(at).is_none() {
             return at;
@@ -35,9 +37,10 @@ impl OpenDayFinder<'_> {
         open.next().unwrap_or(at)
     }
 
-    /// Returns an instant before which no occurrence moves past `at`.
+    /// A calendar can move an occurrence to a later day, so a search for occurrences after `at` must start earlier. Returns the time at
+    /// which to start. No occurrence before that time can be moved past `at`.
     pub(super) fn search_start(&self, at: Timestamp) -> Timestamp {
-        // Two extra days, because a day can be open at one time and closed at another.
+        // Start two days earlier as a margin, because a calendar can be closed for only part of a day.
         self.nearest_open(at, -1).plus_millis(-2 * DAY_S * 1000)
     }
 }

@@ -1,34 +1,35 @@
-//! Parsing of RRULEs into their parts.
+//! Parses RRULEs into their parts.
 //!
-//! Frequencies and weekdays are those of the crate `rrule`. Its parser of whole rules (0.14) takes less than RFC 5545 and python-dateutil
-//! allow: no INTERVAL above 65535, and one BYEASTER only.
+//! The crate `rrule` parses only the frequencies and weekdays. Its parser for whole rules (version 0.14) is not used, because it rejects
+//! rules that RFC 5545 and python-dateutil allow: an INTERVAL above 65535, or more than one BYEASTER value.
 
 use super::civil::{self, DAY_S};
 use super::error::{ScheduleError, check_size};
 use super::times::TimesOfDay;
 use rrule::{Frequency, NWeekday};
 
-/// Longest text of one rule in bytes: enough for complete lists in most parts.
+/// Maximum length of a rule, in bytes. This is enough to list all possible values in most parts of the rule.
 pub(super) const RULE_BYTES_MAX: usize = 4096;
-/// Largest INTERVAL: 68 years of seconds.
+/// Largest INTERVAL. In a SECONDLY rule, this is 68 years.
 const INTERVAL_MAX: u64 = i32::MAX as u64;
 /// Largest COUNT.
 const COUNT_MAX: u64 = u32::MAX as u64;
-/// Largest offset to Easter, in days.
+/// Maximum offset from Easter, in days.
 const EASTER_OFFSET_MAX: i64 = 366;
 
 const FREQUENCIES: &str = "one of YEARLY, MONTHLY, WEEKLY, DAILY, HOURLY, MINUTELY, SECONDLY";
 
-/// UNTIL, as written.
+/// The value of an RRULE's UNTIL part, in the form in which it was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Until {
-    /// With `Z`: an instant, in seconds.
+    /// A value that ends in `Z`: a UTC time, in Unix seconds.
     Instant(i64),
-    /// Without `Z`: a local second of the rule's zone. A date alone means midnight, as in python-dateutil.
+    /// A value without `Z`: a local time in the rule's zone, in seconds since 1970. A date without a time means midnight, as in
+    /// python-dateutil.
     Local(i64),
 }
 
-/// The parts of an RRULE. A missing list is empty, a missing mask is 0.
+/// The parsed parts of an RRULE. If the rule omits a part, its list is empty or its bit mask is 0.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct RruleParts {
     pub(super) freq: Frequency,
@@ -37,15 +38,15 @@ pub(super) struct RruleParts {
     pub(super) until: Option<Until>,
     /// WKST (Monday is 0).
     pub(super) week_start: u8,
-    /// Bit m is month m, from 1.
+    /// BYMONTH as a mask. Bit m selects month m (January is 1).
     pub(super) months: u16,
-    /// Bit d is day d of the month, from 1.
+    /// Positive BYMONTHDAY values as a mask. Bit d selects day d of the month.
     pub(super) month_days: u32,
-    /// Bit d is the dth last day of the month, from 1.
+    /// Negative BYMONTHDAY values as a mask. Bit 1 selects the last day of the month, bit 2 the day before, and so on.
     pub(super) month_days_back: u32,
     pub(super) year_days: Vec<i16>,
     pub(super) week_numbers: Vec<i16>,
-    /// Bit w is weekday w (Monday is 0).
+    /// BYDAY values without an ordinal, as a mask. Bit w selects weekday w (Monday is 0).
     pub(super) weekdays: u8,
     /// Weekdays with an ordinal, as (ordinal, weekday).
     pub(super) nth_weekdays: Vec<(i16, u8)>,
@@ -61,7 +62,7 @@ impl RruleParts {
     ///
     /// # Errors
     ///
-    /// When a part is unknown, duplicate, malformed or out of range, or when parts exclude each other.
+    /// Fails if a part is unknown, duplicate, malformed or out of range, or if parts exclude each other.
     pub(super) fn parse(text: &str) -> Result<Self, ScheduleError> {
         check_size("rrule", "the length of a rule in bytes", text.len(), RULE_BYTES_MAX)?;
         let upper = text.trim().to_ascii_uppercase();
@@ -190,7 +191,8 @@ impl RruleParts {
             || !self.easter.is_empty()
     }
 
-    /// If the rule selects no days, takes the day from its start, like python-dateutil. `local` is the local second of the start.
+    /// If the rule specifies no days, derives the day from the rule's start date, as python-dateutil does. `local` is the rule's start in
+    /// local time, in seconds since 1970.
     pub(super) fn fill_in_days(&mut self, local: i64) {
         if self.month_days != 0 || self.has_other_day_parts() {
             return;
@@ -207,12 +209,13 @@ impl RruleParts {
         }
     }
 
-    /// Returns the times of day of the rule. A missing hour, minute or second is taken from `local`, the local second of the start.
+    /// Returns the times of day of the rule. A missing hour, minute or second is taken from `local`, which is the rule's start in local
+    /// time.
     pub(super) fn times_of_day(&self, local: i64) -> TimesOfDay {
         let second = local.rem_euclid(DAY_S);
         let or_start = |mask: u64, value: i64| if mask != 0 { mask } else { 1 << value };
         TimesOfDay {
-            // The mask has 24 bits.
+            // The cast is lossless, because the hour mask has only 24 bits.
             hours: or_start(u64::from(self.hours), second / 3600) as u32,
             minutes: or_start(self.minutes, second / 60 % 60),
             seconds: or_start(self.seconds, second % 60),
@@ -252,7 +255,7 @@ fn parse_signed(text: &str) -> Option<i64> {
     plain.then(|| text.parse().ok()).flatten()
 }
 
-/// Parses a list of numbers from `-most` to `most`, without duplicates.
+/// Parses a list of numbers from `-most` to `most`, sorts it, and removes duplicates. `zero` says whether 0 is allowed.
 fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>, ScheduleError> {
     let mut list = Vec::new();
     for item in value.split(',').map(str::trim) {
@@ -268,7 +271,7 @@ fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>
     Ok(list)
 }
 
-/// Parses a list of numbers from `least` to `most`, which is at most 63, into a mask.
+/// Parses a list of numbers from `least` to `most` into a bit mask. `most` must not exceed 63.
 fn parse_mask(part: &str, value: &str, least: i64, most: i64) -> Result<u64, ScheduleError> {
     let mut mask = 0u64;
     for item in value.split(',').map(str::trim) {

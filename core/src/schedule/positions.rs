@@ -1,22 +1,24 @@
-//! BYSETPOS: selects members of each period by their position.
+//! The RRULE part BYSETPOS, which picks from each period's candidate times by their position.
 
-/// Positions in the ordered members of a period; 1 is the first, -1 the last, and none is 0. Empty means all members.
+/// The BYSETPOS values: positions in a period's sorted list of candidate times. 1 is the first candidate, -1 is the last, and 0 is not
+/// allowed. An empty list keeps all candidates.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BySetPositions(pub(super) Vec<i16>);
 
 impl BySetPositions {
-    /// Whether all members are kept.
+    /// Whether all candidate times are kept, because the rule has no BYSETPOS.
     pub(super) fn keeps_all(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns the cost of evaluating a period, in steps.
+    /// Returns the cost of evaluating one period of the rule, measured in steps of the search budget.
     pub(super) fn cost(&self) -> u32 {
-        // Counting and selecting in a period costs as much as several days; there are at most 732 positions.
+        // Charge 4 steps as a base, because evaluating a period takes as long as evaluating several days. The cast is lossless, because
+        // there are at most 732 positions.
         4 + self.0.len() as u32 / 8
     }
 
-    /// Returns the first kept index from `from` on, among `len` members; indexes count from 0.
+    /// Returns the first zero-based index at or after `from` that BYSETPOS keeps in a period with `len` candidate times.
     pub(super) fn next_kept_index(&self, len: u64, from: u64) -> Option<u64> {
         if self.keeps_all() {
             return (from < len).then_some(from);
@@ -28,13 +30,14 @@ impl BySetPositions {
         self.0.iter().filter_map(index).filter(|i| (from..len).contains(i)).min()
     }
 
-    /// Whether nothing is kept in any period of up to `days` days with `per_day` members each.
+    /// Whether BYSETPOS filters out all candidate times, given that a period has at most `days` days and each day has `per_day` candidates.
     pub(super) fn excludes_all(&self, days: u64, per_day: u64) -> bool {
-        // The longest period has every position that a shorter one has.
+        // Checking the longest period is enough. If a BYSETPOS position is out of range there, it is also out of range in every shorter
+        // period.
         self.next_kept_index(days * per_day, 0).is_none()
     }
 
-    /// Counts the kept members of a period with `len` members.
+    /// Returns how many of a period's `len` candidate times BYSETPOS keeps.
     pub(super) fn count(&self, len: u64) -> u64 {
         if self.keeps_all() {
             return len;

@@ -15,11 +15,11 @@ use crate::hash::splitmix64_finalize;
 use crate::time::Timestamp;
 use std::sync::Arc;
 
-/// Shortest interval of `every`: below it, starting a run takes longer than the interval.
+/// Shortest allowed interval for `every`. With a shorter interval, starting a run would take longer than the interval itself.
 const INTERVAL_MS_MIN: i64 = 10;
 /// Maximum number of RRULEs in a schedule, because each search evaluates all of them.
 const RULES_MAX: usize = 16;
-/// Maximum number of RDATEs in a schedule, and of EXDATEs.
+/// Maximum number of RDATEs in a schedule. The same limit applies separately to EXDATEs.
 const DATES_MAX: usize = 4096;
 /// Longest interval of `every`: a hundred years.
 const INTERVAL_MS_MAX: i64 = 100 * 366 * 86_400_000;
@@ -31,7 +31,8 @@ pub enum NextOccurrence {
     At(Timestamp),
     /// There are no more occurrences.
     Exhausted,
-    /// The search reached its limit without a result. Search again later and raise an alarm; do not treat it as the end.
+    /// The search reached its step limit without finding an occurrence. This does not mean that the schedule has ended: the caller must
+    /// search again later and raise an alarm.
     GaveUp {
         /// No occurrence lies before this instant.
         searched_until: Timestamp,
@@ -56,32 +57,34 @@ pub struct Recurrence {
     pub(super) until: Timestamp,
     pub(super) jitter: Option<Jitter>,
     pub(super) on_closed: ClosedTimePolicy,
-    /// The calendars whose closed days move occurrences; `None` if no occurrence moves.
+    /// If an occurrence falls on a day that is closed in one of these calendars, it is moved to an open day. `None` if occurrences are
+    /// never moved.
     calendars: Option<Arc<Calendars>>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum RecurrenceKind {
-    /// Once, this long after acceptance.
+    /// Occurs once, `delay_ms` after the task is accepted.
     AfterAcceptance { delay_ms: u64 },
     /// Once.
     Once(Timestamp),
     /// At a fixed interval of absolute time, counted from `anchor`.
     Every { every_ms: i64, anchor: Timestamp },
-    /// Cron or RRULE; shared, so that clones are cheap.
+    /// Cron or RRULE rules. They are in an `Arc`, so that clones are cheap.
     Rules(Arc<RuleSet>),
-    /// Only when triggered.
+    /// Occurs only when the task is triggered.
     Manual,
 }
 
 impl Recurrence {
     /// Compiles and validates a schedule.
     ///
-    /// `hash_key` is the task's name, or its id if it has no name: `H` in a cron expression is a hash of it.
+    /// `hash_key` is the task's name, or its id if it has no name. The value of `H` in a cron expression is derived from a hash of
+    /// `hash_key`.
     ///
     /// # Errors
     ///
-    /// When the schedule is malformed, exceeds a limit, names an unknown zone, or never occurs.
+    /// Fails if the schedule is malformed, exceeds a limit, names an unknown zone, or never occurs.
     pub fn compile(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result<Self, ScheduleError> {
         let kind = match schedule {
             Schedule::Now => RecurrenceKind::AfterAcceptance { delay_ms: 0 },
@@ -129,7 +132,8 @@ impl Recurrence {
         })
     }
 
-    /// Applies a task's bounds. They only affect recurring schedules: a one-shot has its own instant.
+    /// Applies a task's bounds, such as its start, end and jitter. The bounds affect only recurring schedules, because a one-shot schedule
+    /// already specifies its exact time.
     #[must_use]
     pub fn with_bounds(mut self, bounds: &Bounds) -> Self {
         if self.is_periodic() {
@@ -160,7 +164,7 @@ impl Recurrence {
         }
     }
 
-    /// Returns the first jittered occurrence after `after`. It may belong to a nominal occurrence before `after`.
+    /// Returns the first occurrence after `after`, with jitter applied. Without its jitter, that occurrence may lie before `after`.
     fn next_jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
         let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
         let nominal = |after| self.next_on_open_day_after(after, budget);
@@ -181,7 +185,7 @@ impl Recurrence {
             NextOccurrence::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
             NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => jitter.ms,
         };
-        // The increment of SplitMix64: without it, the seed 0 could give 0.
+        // Add the SplitMix64 increment constant before mixing, because the mixer maps an input of 0 to 0.
         let bits = (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
         let delay = splitmix64_finalize(bits) % most.max(1);
         nominal.plus_millis(i64::try_from(delay).unwrap_or(i64::MAX))
@@ -194,7 +198,8 @@ impl Recurrence {
         };
         let days = OpenDayFinder { zone: &set.zone, dst: set.dst, calendars };
         let is_before = self.on_closed == ClosedTimePolicy::Before;
-        // An occurrence before `after` can move forward past it. In that case, start the search before the closed days around `after`.
+        // If occurrences move to a later open day, an occurrence can move past the time `after`. To find it, start the search before the
+        // closed days that surround that time.
         let mut from = if is_before { after } else { days.search_start(after) };
         loop {
             let next = self.next_unadjusted_after(from, budget);
@@ -216,7 +221,7 @@ impl Recurrence {
         let day = |at: Timestamp| set.zone.to_local(to_unix_seconds(at)).div_euclid(DAY_S);
         let mut next = self.next_unadjusted_after(from, &budget);
         let mut last = None;
-        // Enough for two weeks, to cover rules that differ by weekday.
+        // Check 14 occurrences, which is two weeks of a daily schedule, because a rule can have different times on different weekdays.
         for _ in 0..14 {
             let NextOccurrence::At(at) = next else { break };
             if last == Some(day(at)) {
@@ -228,7 +233,7 @@ impl Recurrence {
         None
     }
 
-    /// Returns the first occurrence strictly after `after`, before jitter and calendars.
+    /// Returns the first occurrence strictly after `after`, without applying jitter or calendars.
     fn next_unadjusted_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
         let Some(mut steps) = budget.steps_for_next_search() else {
             return NextOccurrence::GaveUp { searched_until: after };
@@ -256,10 +261,10 @@ impl Recurrence {
         }
     }
 
-    /// Returns the first occurrence at or after `from`, the time of acceptance.
+    /// Returns the first occurrence at or after `from`, which is the time at which the task was accepted.
     ///
-    /// For [`Schedule::Now`] that is `from`, for [`Schedule::In`] `from` plus the delay, and for [`Schedule::At`] its instant, even if it
-    /// has passed: the caller decides whether to accept a late one-shot.
+    /// For [`Schedule::Now`], the result is `from`. For [`Schedule::In`], it is `from` plus the delay. For [`Schedule::At`], it is the
+    /// scheduled time, even if that time has passed. The caller decides whether to accept such a late one-shot task.
     pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         match &self.kind {
             RecurrenceKind::AfterAcceptance { delay_ms } => {
@@ -272,7 +277,8 @@ impl Recurrence {
         }
     }
 
-    /// Moves occurrences on closed days to open ones, if the task's bounds ask for it.
+    /// Attaches the task's calendars, so that searches move occurrences from closed days to open days. Has no effect unless the task's
+    /// `on_closed` policy says to move occurrences.
     #[must_use]
     pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
         self.calendars =
@@ -292,7 +298,8 @@ impl Recurrence {
         (0..most).zip(occurrences).take_while(|(_, at)| *at < to).count() as u64
     }
 
-    /// Returns the last occurrence at or after `from` and before `to`. Costs about forty searches.
+    /// Returns the last occurrence at or after `from` and before `to`. It uses bisection, which takes about forty searches for a next
+    /// occurrence.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
         find_last_occurrence(|after| self.next_after(after), from, to)
     }
@@ -308,7 +315,7 @@ pub(super) fn find_last_occurrence(
     let mut low = from.plus_millis(-1);
     let mut latest = within(low)?;
     let mut high = to;
-    // Invariant: an occurrence lies after `low`, and none between `high` and `to`.
+    // Invariant: there is an occurrence after `low`, and there is no occurrence between `high` and `to`.
     while high.millis_since(low) > 1 {
         let middle = low.plus_millis(high.millis_since(low) / 2);
         match within(middle) {

@@ -1,4 +1,5 @@
-//! Compiled rules, and sets of rules and dates. Both return instants.
+//! Compiled recurrence rules (`Rule`), and their combination with extra and excluded dates (`RuleSet`). Both types return occurrences in
+//! absolute time instead of local time.
 
 use super::calendar::{Period, WallClockRule};
 use super::civil::{DAY_S, from_unix_seconds};
@@ -16,14 +17,14 @@ use super::zone::Zone;
 use rrule::Frequency;
 use std::ops::RangeInclusive;
 
-/// Cost of mapping a local time to an instant, in steps.
+/// Cost of converting a local time to an instant, in steps of the search budget.
 const ZONE_LOOKUP_STEPS: u32 = 8;
 
-/// A compiled rule with its limits, as instants in seconds.
+/// A compiled recurrence rule, with its start and end in Unix seconds.
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
     engine: RuleKind,
-    /// No occurrence is before this instant.
+    /// The rule's start. All occurrences are at or after this instant.
     begin: i64,
     /// No occurrence is after this instant.
     end: i64,
@@ -40,7 +41,7 @@ impl Rule {
     ///
     /// # Errors
     ///
-    /// When the rule is malformed, never occurs, or costs too many steps.
+    /// Fails if the rule is malformed, never occurs, or takes too many search steps to evaluate.
     pub(super) fn from_rrule(text: &str, begin: i64, zone: &Zone, dst: DstPolicy) -> Result<Self, ScheduleError> {
         let mut parts = RruleParts::parse(text)?;
         let local = zone.to_local(begin);
@@ -50,11 +51,12 @@ impl Rule {
             Some(Until::Instant(until)) => until,
             Some(Until::Local(until)) => {
                 let policy = match dst {
-                    // The latest possible instant; the local end of the rule is exact.
+                    // Use the latest instant that the local UNTIL can mean. A generous bound is safe, because the wall-clock rule also
+                    // checks the exact local end time.
                     DstPolicy::Exactly(..) if on_wall_clock => {
                         DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second)
                     }
-                    // In a gap or a fold, the earliest possible instant.
+                    // If a clock change skips or repeats the local UNTIL time, use the earliest instant that it can mean.
                     _ => DstPolicy::Shift,
                 };
                 zone.local_to_instant(until, policy).unwrap_or(until)
@@ -75,14 +77,14 @@ impl Rule {
         Ok(rule)
     }
 
-    /// Returns a cron rule, which has no start.
+    /// Compiles a cron expression into a rule. Unlike an RRULE, a cron rule has no start time.
     pub(super) fn from_cron(fields: ExpressionFields, zone: &Zone, dst: DstPolicy) -> Self {
         let ExpressionFields { days, times, .. } = fields;
         let on_wall_clock = match dst {
             DstPolicy::Shift | DstPolicy::Skip => fields.fixed_hours,
             DstPolicy::Exactly(..) => dst != DstPolicy::FOLLOW_WALL_CLOCK,
         };
-        // No offset exceeds a day.
+        // End one day after the last selected year. This margin covers every time zone, because no UTC offset exceeds a day.
         let end = days.end_of_last_selected_year().map_or(i64::MAX, |last| (last + 2) * DAY_S);
         let begin = super::civil::FIRST_DAY * DAY_S;
         let engine = if on_wall_clock {
@@ -127,7 +129,8 @@ impl Rule {
         }
     }
 
-    /// Local times are absolute time plus a constant until the clock changes, so the search treats each such stretch like UTC.
+    /// Returns the first occurrence of a wall-clock rule at or after `from`. The search handles the time between two clock changes as one
+    /// stretch. Within a stretch, the UTC offset is constant, so local time is as simple as UTC.
     fn next_by_wall_clock(
         &self,
         calendar: &WallClockRule,
@@ -141,7 +144,8 @@ impl Rule {
             let mut next = |local: i64| match calendar.next_occurrence(local, steps) {
                 Ok(found) => Ok(Some(found)),
                 Err(SearchError::End) => Ok(None),
-                // No offset exceeds a day, so a search that continues from there misses nothing.
+                // `until` is a local time. Subtract a day to get an instant from which a later search can resume without missing anything,
+                // because no UTC offset exceeds a day.
                 Err(SearchError::Budget { until }) if !zone.is_utc() => {
                     Err(SearchError::Budget { until: (until - DAY_S).max(from - 1) })
                 }
@@ -163,14 +167,14 @@ impl Rule {
                 return not_after(found, self.end);
             }
             let (change, offset) = stretch.end.ok_or(SearchError::End)?;
-            // Jump to a day before the next matching local time, past all clock changes in between.
+            // Continue the search one day before the next matching local time. This skips all clock changes up to that point.
             let local = next(change + stretch.offset.min(offset))?.ok_or(SearchError::End)?;
             from = change.max(local - DAY_S);
             steps.consume(ZONE_LOOKUP_STEPS, from - 1)?;
         }
     }
 
-    /// Rejects a rule without any occurrence. The checks before the search give a more exact reason.
+    /// Rejects a rule that never occurs. Known causes are checked before a search is tried, because they give a more precise error message.
     fn reject_impossible_rule(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         let (days, keeps_none, misses) = match &self.engine {
             RuleKind::Wall(calendar) => (&calendar.days, calendar.bysetpos_excludes_all(), false),
@@ -185,7 +189,8 @@ impl Rule {
         } else if misses {
             "its interval never reaches the given times on the given weekdays"
         } else {
-            // With `Shift`, occurrences in gaps count too: a rule that only occurs in gaps is accepted.
+            // A clock change can skip local times. Search with `Shift`, so that such times still count as occurrences. A rule that matches
+            // only skipped times is therefore accepted.
             match self.next(self.begin, zone, DstPolicy::Shift, &mut RemainingSearchSteps::default()) {
                 Ok(_) => return Ok(()),
                 Err(SearchError::End) => &format!(
@@ -203,10 +208,10 @@ impl Rule {
         Err(ScheduleError::Impossible { form: "rrule", rule: truncate_for_message(text), why: why.to_owned() })
     }
 
-    /// Converts COUNT into an end, once, so that searches need not count.
+    /// Converts COUNT into an end time when the rule is compiled, so that searches need not count occurrences.
     ///
-    /// Occurrences that are shifted out of a gap count, even if they coincide with another one. Dropped ones do not, as in RFC 5545, and
-    /// repeated ones count twice.
+    /// Clock changes affect the count. An occurrence that is moved out of a skipped hour counts, even if it then coincides with another
+    /// occurrence. A dropped occurrence does not count, as in RFC 5545. An occurrence that runs twice counts twice.
     fn convert_count_to_end_time(
         &mut self,
         count: u64,
@@ -235,7 +240,7 @@ impl Rule {
         match (last, &mut self.engine) {
             (Ok(last), RuleKind::Wall(calendar)) if !walking => calendar.end = last,
             (Ok(last), _) => self.end = last,
-            // COUNT exceeds the number of occurrences before the end of the calendar.
+            // Keep the existing end, because the rule has fewer than COUNT occurrences in the supported range of dates.
             (Err(SearchError::End), _) => {}
             (Err(SearchError::Budget { .. }), _) => {
                 return Err(ScheduleError::TooCostly {
@@ -253,8 +258,8 @@ fn compile_days(parts: &RruleParts) -> SelectedDays {
     SelectedDays::new(|kind| yearly::matching_days(parts, kind), parts.easter.clone())
 }
 
-/// Returns the selected days on the weekday of the start: an interval of whole weeks never reaches another weekday. This exposes
-/// contradictions in the rule and makes searches shorter.
+/// Returns the rule's selected days, restricted to the weekday on which the rule starts. Used if the interval is a whole number of weeks,
+/// because such a rule never reaches another weekday. The restriction reveals contradictory rules and shortens searches.
 fn days_on_weekday(parts: &RruleParts, local: i64) -> SelectedDays {
     let weekday = super::civil::weekday_from_day(local.div_euclid(DAY_S));
     let on_it = RruleParts { weekdays: 1 << weekday, ..RruleParts::with_freq(Frequency::Daily) };
@@ -285,8 +290,9 @@ fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
     }
 }
 
-/// Missing parts are taken from the start and kept at that distance in absolute time: an hourly rule without BYMINUTE and BYSECOND occurs
-/// every 3600 seconds, even if the zone's offset changes by part of an hour.
+/// Compiles an HOURLY, MINUTELY or SECONDLY rule. If the rule omits minutes or seconds, its occurrences are counted from the start in
+/// elapsed time. For example, an hourly rule without BYMINUTE and BYSECOND occurs every 3600 seconds, even if the zone's offset changes by
+/// part of an hour.
 fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone) -> AbsoluteRule {
     let hours = if parts.hours != 0 { parts.hours } else { ALL_HOURS };
     let all = |mask: u64| if mask != 0 { mask } else { ALL_MINUTES_OR_SECONDS };
@@ -304,19 +310,20 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
     };
     let times = TimesOfDay { hours, minutes: all(parts.minutes), seconds };
     let positions = BySetPositions(parts.positions.clone());
-    // In other zones, an offset change can lead to another weekday.
+    // In UTC, an interval of whole weeks always lands on the same weekday. In other zones, a change of the UTC offset can move it to
+    // another weekday.
     let weekly = zone.is_utc() && interval * unit.seconds() % (7 * DAY_S) == 0;
     let days = if weekly { days_on_weekday(parts, local) } else { compile_days(parts) };
     AbsoluteRule::new(unit, interval, days, times, positions, begin, local)
 }
 
-/// RRULEs, RDATEs and EXDATEs, or one cron rule.
+/// All rules of one schedule: either RRULEs with their RDATEs and EXDATEs, or compiled cron expressions.
 #[derive(Clone, Debug)]
 pub(super) struct RuleSet {
     pub(super) rules: Vec<Rule>,
-    /// Seconds, ascending, without duplicates.
+    /// Extra occurrences (RDATE) in Unix seconds, sorted and without duplicates.
     pub(super) rdates: Vec<i64>,
-    /// Seconds, ascending, without duplicates.
+    /// Excluded occurrences (EXDATE) in Unix seconds, sorted and without duplicates.
     pub(super) exdates: Vec<i64>,
     pub(super) zone: Zone,
     pub(super) dst: DstPolicy,
@@ -328,7 +335,7 @@ impl RuleSet {
         self.exdates.binary_search(&instant).is_ok()
     }
 
-    /// Returns the wall-clock rules, each with the instants between its start and its end.
+    /// Returns each wall-clock rule together with the time range in which the rule applies.
     pub(super) fn wall_clock_rules(&self) -> impl Iterator<Item = (&WallClockRule, RangeInclusive<i64>)> {
         self.rules.iter().filter_map(|rule| match &rule.engine {
             RuleKind::Wall(calendar) => Some((calendar, rule.begin..=rule.end)),

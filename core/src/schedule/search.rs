@@ -1,8 +1,8 @@
-//! Limits of a search.
+//! Step budgets that limit how much work a search for an occurrence may do.
 
 use std::cell::Cell;
 
-/// The result of a search: a day or a second.
+/// The result of a search. Depending on the function, the value counts days or seconds since 1970.
 pub(super) type SearchResult = Result<i64, SearchError>;
 
 /// Why a search found nothing.
@@ -10,25 +10,26 @@ pub(super) type SearchResult = Result<i64, SearchError>;
 pub(super) enum SearchError {
     /// There are no more occurrences.
     End,
-    /// The search ran out of steps. Nothing lies before second `until`, which is local or absolute like the search itself.
+    /// The search ran out of steps. There is no occurrence before `until`. That value is in local seconds if the search works in local
+    /// time, and in Unix seconds otherwise.
     Budget {
-        /// End of the searched time.
+        /// The time up to which the search got.
         until: i64,
     },
 }
 
-/// The remaining steps of a search.
+/// The number of steps that a search may still take.
 ///
-/// A step is the evaluation of one year, day, slot or stretch between two offset changes of a zone. It takes about ten to fifty
-/// nanoseconds; a stretch takes longer and counts as several steps.
+/// One step evaluates one year, one day or one time slot, and takes about ten to fifty nanoseconds. Evaluating the period between two
+/// offset changes of a time zone takes longer, and counts as several steps.
 #[derive(Clone, Debug)]
 pub(super) struct RemainingSearchSteps(u32);
 
 impl RemainingSearchSteps {
-    /// Limit for one search: keeps the slowest rule well below ten milliseconds.
+    /// Maximum number of steps in one search. It keeps a search well below ten milliseconds, even for the slowest rule.
     pub(super) const PER_SEARCH_MAX: u32 = 100_000;
 
-    /// Returns a limit of this many steps.
+    /// Creates a counter that allows a search to take `steps` steps.
     pub(super) fn new(steps: u32) -> Self {
         Self(steps)
     }
@@ -38,11 +39,10 @@ impl RemainingSearchSteps {
         self.0
     }
 
-    /// Takes `count` steps; `until` is the second up to which the search has come.
+    /// Subtracts `count` steps. `until` is the time, in seconds, that the search has reached.
     ///
     /// # Errors
-    ///
-    /// When no steps are left.
+    /// Fails if fewer than `count` steps are left.
     pub(super) fn consume(&mut self, count: u32, until: i64) -> Result<(), SearchError> {
         let left = self.0.checked_sub(count);
         self.0 = left.unwrap_or(0);
@@ -56,7 +56,7 @@ impl Default for RemainingSearchSteps {
     }
 }
 
-/// Returns `found`, or ends the search if it is after `last`.
+/// Returns `found` if it is at or before `last`. Otherwise ends the search.
 pub(super) fn not_after(found: i64, last: i64) -> SearchResult {
     if found <= last { Ok(found) } else { Err(SearchError::End) }
 }
@@ -74,13 +74,13 @@ impl SearchStepBudget {
         Self { left: Cell::new(steps), incomplete: Cell::new(false) }
     }
 
-    /// Returns the budget for a single query, such as for the next occurrence.
+    /// Returns the step budget for a single query, such as finding the next occurrence.
     pub(super) fn for_single_query() -> Self {
-        // With jitter, a single query takes about forty searches.
+        // Allow 64 full searches, because a single query takes about forty searches if the schedule has jitter.
         Self::new(64 * RemainingSearchSteps::PER_SEARCH_MAX)
     }
 
-    /// Returns the steps for the next search, or `None` if the budget is used up.
+    /// Returns the number of steps that the next search may take, or `None` if the budget is used up.
     pub(super) fn steps_for_next_search(&self) -> Option<RemainingSearchSteps> {
         match self.left.get() {
             0 => None,
@@ -88,7 +88,7 @@ impl SearchStepBudget {
         }
     }
 
-    /// Subtracts the steps of a search, and one for the search itself.
+    /// Subtracts the steps that a search has `taken`, plus one step as a fixed cost per search.
     pub(super) fn spend(&self, taken: u32) {
         self.left.set(self.left.get().saturating_sub(taken + 1));
     }

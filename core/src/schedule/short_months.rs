@@ -1,4 +1,4 @@
-//! Dates that not every month or year has: day 31, 29 February.
+//! Detects schedules that select a date that some months or years lack, such as day 31 or 29 February.
 
 use super::civil::to_unix_seconds;
 use super::cron::{Cron, ExpressionFields};
@@ -6,18 +6,20 @@ use super::parts::RruleParts;
 use super::spec::Schedule;
 use super::zone::{Zone, Zones};
 
-/// Bits 1 to 12.
+/// Mask that selects all months: bits 1 to 12 are set.
 pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;
 const FEBRUARY: u16 = 1 << 2;
 /// April, June, September and November.
 const MONTHS_WITH_30_DAYS: u16 = 1 << 4 | 1 << 6 | 1 << 9 | 1 << 11;
-/// Rules with more selected days get no warning: they are steps such as `*/2`, where nobody expects day 31 in every month.
+/// The warning about skipped months applies only to rules that select at most this many days per month. A rule with more days uses a step
+/// like `*/2`, so nobody expects it to run on day 31 of every month.
 const SELECTED_DAYS_MAX: u32 = 4;
 
-/// Returns what a rule skips because it lacks one of the selected days: `months`, or `years` without 29 February. `months` is 0 if the rule
-/// selects no months.
+/// Checks whether a rule selects a day that some months lack, and returns the word for what is skipped: `"years"` for a rule on 29
+/// February, and otherwise `"months"`. `days` and `months` are bit masks, and a `months` of 0 means all months.
 ///
-/// Returns `None` if day 28 is selected too: days 28 to 31 stand for the end of each month.
+/// Returns `None` if nothing is skipped. Also returns `None` if day 28 is selected too, because users select days 28 to 31 to mean the end
+/// of each month.
 pub(super) fn skipped_period_name(days: u32, months: u16) -> Option<&'static str> {
     let months = if months == 0 { EVERY_MONTH } else { months };
     let selects = |day: u32| (days >> day) & 1 == 1;
@@ -31,9 +33,9 @@ pub(super) fn skipped_period_name(days: u32, months: u16) -> Option<&'static str
     }
 }
 
-/// Describes which months or years a schedule skips because they do not have its day: `months without day 31 are skipped`.
+/// Returns a warning if the schedule selects a day that some months or years lack, for example `months without day 31 are skipped`.
 ///
-/// Returns `None` for schedules that skip none, that consist of several rules, or that do not compile.
+/// Returns `None` if the schedule skips nothing, consists of several rules, or does not compile.
 pub fn describe_skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<String> {
     let (days, months) = selected_days_and_months(schedule, hash_key, zones)?;
     if days.count_ones() > SELECTED_DAYS_MAX {
@@ -45,7 +47,8 @@ pub fn describe_skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn 
     })
 }
 
-/// Returns the days of the month and the months of a schedule that selects its days by nothing else.
+/// Returns two bit masks: one for the schedule's days of the month, and one for its months. Returns `None` if the schedule also selects
+/// days in another way, such as by weekday.
 fn selected_days_and_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<(u32, u16)> {
     match schedule {
         Schedule::Cron { expr, .. } => {

@@ -1,8 +1,9 @@
-//! Rules on absolute time: HOURLY, MINUTELY, SECONDLY, and cron with a wildcard or a step in the hour field.
+//! Rules that follow elapsed (absolute) time instead of the wall clock: HOURLY, MINUTELY, SECONDLY, and cron with a wildcard or a step in
+//! the hour field.
 //!
-//! Time is divided into slots of an hour, a minute or a second. Every nth slot from the start, in absolute time, belongs to the rule. The
-//! BY-parts filter these slots by local time, and expand them if they are finer. Between two offset changes of a zone, local time is
-//! absolute time plus a constant, so the search treats each such *stretch* like UTC.
+//! Time is divided into slots of an hour, a minute or a second. Every nth slot from the start, in absolute time, belongs to the rule. Rule
+//! parts such as BYHOUR filter these slots by local time. Parts with a unit smaller than a slot instead give the times within each slot.
+//! Between two offset changes of a zone, local time is absolute time plus a constant, so the search treats each such *stretch* like UTC.
 
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
@@ -14,10 +15,10 @@ use super::zone::Zone;
 /// Steps charged for finding the zone's next offset change. Evaluating a day costs one step.
 const OFFSET_PERIOD_STEP_COST: u32 = 40;
 
-/// Slots of a week to examine at most when a rule is compiled.
+/// Maximum number of time slots that `never_reaches_selected_weekdays` examines when a rule is compiled.
 const WEEK_SLOTS_CHECKED_MAX: i64 = 20_000;
 
-/// The length of a slot, in seconds.
+/// The length in seconds of the time slots that a rule steps through: an hour, a minute or a second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SlotLength {
     Hour = 3600,
@@ -32,26 +33,26 @@ impl SlotLength {
     }
 }
 
-/// A rule on absolute time.
+/// A rule that follows elapsed time instead of the wall clock, such as an HOURLY rule.
 #[derive(Clone, Debug)]
 pub(super) struct AbsoluteRule {
     unit: SlotLength,
-    /// The slots that the interval selects.
+    /// Selects every nth hour, minute or second, where n is the rule's INTERVAL.
     grid: SlotGrid,
     /// The selected days.
     pub(super) days: SelectedDays,
-    /// The slots of a day that pass the filter, by their first seconds.
+    /// The time slots of a day that the rule allows. Each slot is identified by its start time.
     filter: TimesOfDay,
-    /// The offsets within each slot at which the rule occurs, in seconds.
+    /// When the rule occurs within each selected slot (an hour, minute or second), in seconds from the start of the slot.
     expand: TimesOfDay,
     positions: BySetPositions,
-    /// Start of the first slot, in absolute time.
+    /// Start of the rule's first time slot (an hour, minute or second), in absolute time.
     origin: i64,
     /// Start of the rule, in absolute time.
     start: i64,
 }
 
-/// A period without offset changes: local seconds `from..to`.
+/// A range of local time, `from..to` in seconds, during which the zone's UTC offset does not change.
 #[derive(Clone, Copy)]
 struct LocalTimeRange {
     from: i64,
@@ -118,7 +119,7 @@ impl AbsoluteRule {
         }
     }
 
-    /// Returns the first occurrence in a stretch, as a local second.
+    /// Returns the first occurrence within `stretch`, as a local time in seconds.
     fn next_in_range(&self, stretch: LocalTimeRange, steps: &mut RemainingSearchSteps) -> SearchResult {
         let size = self.unit.seconds();
         let phase = (self.origin + stretch.offset).div_euclid(size).rem_euclid(self.grid.interval);
@@ -137,14 +138,15 @@ impl AbsoluteRule {
         }
     }
 
-    /// Whether BYSETPOS removes every member of a slot.
+    /// Whether BYSETPOS filters out all candidate times within a slot, so that the rule never occurs.
     pub(super) fn bysetpos_excludes_all(&self) -> bool {
         self.positions.next_kept_index(self.expand.len(), 0).is_none()
     }
 
-    /// Whether, in UTC, the interval never selects a slot that passes the filter on a selected weekday.
+    /// Whether the rule can never occur in UTC, because its INTERVAL always steps over the times of day and weekdays that the rule allows.
     ///
-    /// The slots of a week repeat, so one week is enough. If that takes too many steps, this returns false and a search decides.
+    /// It is enough to check the reachable times within one week, because they repeat. If even that takes too many steps, this returns
+    /// false, and the caller finds out with a normal search.
     pub(super) fn never_reaches_selected_weekdays(&self) -> bool {
         let per_day = self.grid.slots;
         let divisor = gcd(self.grid.interval, 7 * per_day);
@@ -173,7 +175,7 @@ impl AbsoluteRule {
         Some(slot + self.expand.nth_second(index))
     }
 
-    /// Returns the first slot of the rule from `slot` on that starts before local second `to`.
+    /// Returns the first time slot at or after `slot` that the rule selects. The slot must start before the local time `to`.
     fn next_slot(&self, mut slot: i64, to: i64, phase: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
@@ -195,7 +197,8 @@ impl AbsoluteRule {
         }
     }
 
-    /// Returns the next candidate from `slot` on, and whether it passes the filter and the interval. No slot before it does, on any day.
+    /// Skips ahead from `slot` to the next slot that could match both the time-of-day filter and the rule's INTERVAL. The returned flag
+    /// says whether that slot is known to match. None of the skipped slots matches, regardless of which days are selected.
     fn next_candidate(&self, slot: i64, phase: i64) -> (i64, bool) {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
@@ -215,7 +218,7 @@ impl AbsoluteRule {
         }
     }
 
-    /// Returns the nth occurrence, counted from 1 and not after instant `end`.
+    /// Returns the rule's nth occurrence, counting from 1. Fails with `SearchError::End` if that occurrence is after `end`.
     pub(super) fn nth(&self, number: u64, end: i64, zone: &Zone, steps: &mut RemainingSearchSteps) -> SearchResult {
         if let Some(found) = self.nth_unfiltered(number) {
             return not_after(found, end);
@@ -224,19 +227,20 @@ impl AbsoluteRule {
         self.nth_from(from, number - counted, end, zone, steps)
     }
 
-    /// Returns the nth occurrence of a rule without BY-parts, by arithmetic in any zone.
+    /// Computes the nth occurrence directly as a multiple of the interval, which works in any time zone. Returns `None` if the rule has
+    /// filters such as BYHOUR.
     fn nth_unfiltered(&self, number: u64) -> Option<i64> {
         let plain = self.unit == SlotLength::Second
             && self.filter == TimesOfDay::ALL
             && self.days.contains_every_day()
             && self.positions.count(1) == 1;
-        // A saturated result is beyond every search limit.
+        // Saturating on overflow is safe, because the result then lies beyond the end of any search.
         let distance = i64::try_from(number - 1).unwrap_or(i64::MAX).saturating_mul(self.grid.interval);
         plain.then_some(self.start.saturating_add(distance))
     }
 
-    /// Skips whole days in UTC if all days have the same occurrences. Returns an instant and the number of occurrences before it, which is
-    /// less than `number`.
+    /// Speeds up the search for the nth occurrence of a UTC rule by skipping whole days. This works only if every selected day has the same
+    /// times. Returns the instant from which to continue, and the number of occurrences before that instant, which is less than `number`.
     fn skip_days(&self, number: u64, steps: &mut RemainingSearchSteps) -> Option<(i64, u64)> {
         let SlotGrid { slots, interval, .. } = self.grid;
         let size = self.unit.seconds();
@@ -250,7 +254,8 @@ impl AbsoluteRule {
         };
         let per_slot = self.positions.count(self.expand.len());
         let per_day = passing(0) * per_slot;
-        // The first day may be partial. The slot in progress is counted by a search; all later slots are complete.
+        // Count the first day separately, because the rule may start in the middle of it. Search for the occurrences in the slot (hour,
+        // minute or second) in which the rule starts. Each later slot is complete, so its occurrences can be counted by multiplication.
         let mut day = self.start.div_euclid(DAY_S);
         let mut counted = 0;
         if self.days.contains(day) {
@@ -284,27 +289,30 @@ impl AbsoluteRule {
     }
 }
 
-/// Largest number of filter members to examine one by one. With more of them, the interval soon selects one.
+/// Chooses how to search for a rule's next time slot (an hour, minute or second of the day). If the rule allows at most this many slots per
+/// day, the search computes the distance to each of them. If it allows more, simply stepping by the rule's INTERVAL finds a match quickly.
 const ENUMERATED_FILTER_SLOTS_MAX: u64 = 32;
 
-/// The slots of a day that an interval selects. From day to day the selection wraps around, as on a circle.
+/// Finds which time slots (hours, minutes or seconds) of a day a rule reaches when it advances in steps of its INTERVAL. Slot numbers wrap
+/// around at midnight, so this is modular arithmetic.
 ///
-/// `divisor` and `members` replace stepping around that circle, which could take as many rounds as a day has seconds. They tell whether the
-/// interval ever selects a slot that passes the filter (two-second steps from an even second never reach an odd one), and when it does
-/// so next.
+/// Stepping by the interval until a slot passes the time-of-day filter could take as many steps as a day has seconds. `divisor` and
+/// `members` allow computing directly whether the interval ever lands on such a slot, and when it next does. For example, two-second steps
+/// from an even second never reach an odd second.
 #[derive(Clone, Debug)]
 struct SlotGrid {
-    /// Interval in slots, at least 1.
+    /// The rule's INTERVAL, as a number of slots (hours, minutes or seconds). It is at least 1.
     interval: i64,
     /// Slots per day.
     slots: i64,
     /// Greatest common divisor of `interval` and `slots`.
     divisor: i64,
-    /// Bit r is set if a slot with remainder r by the divisor passes the filter; empty if all remainders pass.
+    /// Bit r is set if the filter allows some slot with `slot % divisor == r`. An empty vector means that all remainders are allowed.
     remainders: Vec<u64>,
-    /// The slots of a day that pass the filter, if there are few and the interval is not 1.
+    /// The time slots (hours, minutes or seconds of a day) that the rule's time-of-day filter allows. The list is filled only if there are
+    /// few such slots and `interval` is greater than 1.
     members: Vec<i64>,
-    /// Modular inverse of interval / divisor, modulo slots / divisor.
+    /// Modular inverse of `interval / divisor`, modulo `slots / divisor`.
     inverse: i64,
 }
 
@@ -332,13 +340,14 @@ impl SlotGrid {
         Self { interval, slots, divisor, remainders, members, inverse }
     }
 
-    /// Returns the cost of a step of the search.
+    /// Returns the number of steps that one iteration of the slot search takes from the search budget.
     fn cost(&self) -> u32 {
-        // At most 32 members; examining four costs about as much as the rest of the step.
+        // Charge one extra step per four `members`, because examining four takes about as long as the rest of the iteration. The cast is
+        // lossless, because there are at most 32 members.
         1 + self.members.len() as u32 / 4
     }
 
-    /// Whether the filter passes any slot with this phase, modulo the interval.
+    /// Whether the rule's filter allows any slot (hour, minute or second) with `slot % interval == phase`.
     fn can_pass_filter(&self, phase: i64) -> bool {
         if self.remainders.is_empty() {
             return true;
@@ -347,14 +356,16 @@ impl SlotGrid {
         self.remainders[remainder / 64] & (1 << (remainder % 64)) != 0
     }
 
-    /// Returns the distance from a selected slot of a day to the next member, in slots; it may span days.
+    /// Steps forward from `slot` by `interval` until it lands on a time slot in `members`, and returns the distance covered. The distance
+    /// is measured in slots and may exceed a day.
     fn slots_to_next_match(&self, slot: i64) -> i64 {
         let circle = self.slots / self.divisor;
         let rounds = |member: &i64| {
             let distance = (member - slot).rem_euclid(self.slots);
             (distance % self.divisor == 0).then(|| distance / self.divisor * self.inverse % circle)
         };
-        // The caller has checked `can_pass_filter`, so some member is reached.
+        // The `unwrap_or` fallback is never used. The caller has checked `can_pass_filter`, so stepping from `slot` by `self.interval`
+        // eventually reaches a slot in `members`.
         self.members.iter().filter_map(rounds).min().unwrap_or(circle) * self.interval
     }
 }

@@ -16,12 +16,13 @@ pub enum Schedule {
     Now,
     /// Once, at an instant.
     At(Timestamp),
-    /// Once, after a delay. The leader resolves it to [`At`](Self::At) before it is stored, see [`Schedule::resolve_delay`].
+    /// Runs once, after a delay. The leader converts this schedule to [`At`](Self::At) before the task is stored; see
+    /// [`Schedule::resolve_delay`].
     In {
-        /// The delay from the moment of acceptance, in milliseconds.
+        /// The delay in milliseconds, counted from when the cluster accepts the task.
         delay_ms: u64,
     },
-    /// At a fixed interval of absolute time.
+    /// Repeatedly, at a fixed interval of elapsed time. Clock changes have no effect.
     Every {
         /// The interval in milliseconds.
         every_ms: u64,
@@ -54,13 +55,13 @@ pub enum Schedule {
     },
     /// Only when triggered.
     Manual,
-    /// After other tasks have ended.
+    /// The task runs after its upstream tasks have ended.
     After {
         /// The tasks to wait for.
         parents: Vec<TaskRef>,
-        /// The outcome that counts.
+        /// The outcome that the upstream tasks must have for this task to run.
         on: RequiredOutcome,
-        /// Whether to run after each run of any upstream task, instead of once when all of them have ended.
+        /// If true, the task runs after each run of any upstream task. If false, it runs once, when all upstream tasks have ended.
         each: bool,
     },
     /// Once, some time before an event, for reminders. When the event moves, the run moves with it.
@@ -73,8 +74,8 @@ pub enum Schedule {
 }
 
 impl Schedule {
-    /// Resolves a relative delay at acceptance: `In` becomes [`Schedule::At`]. `Now` stays, because its run is created in the step that
-    /// accepts the task.
+    /// Converts the relative schedule `In` to [`Schedule::At`], counting the delay from `accepted_at`. `Now` needs no conversion, because
+    /// its run is created in the same step that accepts the task.
     pub fn resolve_delay(self, accepted_at: Timestamp) -> Self {
         match self {
             Schedule::In { delay_ms } => {
@@ -84,7 +85,7 @@ impl Schedule {
         }
     }
 
-    /// Returns the instant of a one-shot with a fixed time.
+    /// Returns the run time of a schedule that occurs once at a fixed time, or `None` for other schedules.
     pub fn instant(&self) -> Option<Timestamp> {
         match self {
             Schedule::At(at) => Some(*at),
@@ -101,7 +102,8 @@ impl Schedule {
     }
 }
 
-/// One line in the syntax of the command line: `every 5m`, `cron 0 9 * * 1-5 Europe/Zurich`, `rrule FREQ=DAILY;BYHOUR=9`.
+/// Formats the schedule on one line, in command line syntax. Examples: `every 5m`, `cron 0 9 * * 1-5 Europe/Zurich`,
+/// `rrule FREQ=DAILY;BYHOUR=9`.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -138,7 +140,7 @@ impl fmt::Display for Schedule {
     }
 }
 
-/// Writes the zone and the DST policy, without defaults.
+/// Writes the time zone and the DST policy, omitting either if it has its default value.
 fn write_zone(f: &mut fmt::Formatter<'_>, zone: &str, dst: DstPolicy) -> fmt::Result {
     if zone != "UTC" {
         write!(f, " {zone}")?;
@@ -156,44 +158,45 @@ pub struct Bounds {
     pub not_before: Option<Timestamp>,
     /// Latest time of an occurrence.
     pub until: Option<Timestamp>,
-    /// The latest start of a one-shot; after it, the occurrence is missed.
+    /// Latest time at which a one-shot task may start. After this time, its occurrence counts as missed.
     pub expires: Option<Timestamp>,
     /// Maximum number of occurrences, whether they run or not.
     pub count: Option<u64>,
     /// Each occurrence is delayed by some time, so that many tasks with one schedule do not start at one instant.
     pub jitter: Option<Jitter>,
-    /// Names of calendars in the task's namespace. No run is scheduled in a time that they close.
+    /// Names of calendars in the task's namespace. No run is scheduled while one of these calendars is closed.
     pub calendars: Vec<String>,
-    /// Handling of an occurrence whose time a calendar closes.
+    /// Decides what happens to an occurrence if one of the task's calendars is closed at that time.
     pub on_closed: ClosedTimePolicy,
 }
 
-/// Handling of an occurrence whose time a calendar closes.
+/// Decides what happens to an occurrence if one of the task's calendars is closed at that time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum ClosedTimePolicy {
-    /// It is skipped.
+    /// The occurrence is skipped.
     #[default]
     Skip,
-    /// It moves to the same time of the last open day before.
+    /// The occurrence moves to the previous open day, at the same time of day.
     Before,
-    /// It moves to the same time of the next open day.
+    /// The occurrence moves to the next open day, at the same time of day.
     After,
 }
 
 impl ClosedTimePolicy {
-    /// Returns the word used by API, command line and docs.
+    /// Returns the keyword that the API, the command line and the docs use for this value.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 }
 
-/// Delay of occurrences. Each is delayed by a fixed amount, a hash of the occurrence, and never past the next one.
+/// A pseudo-random delay for each occurrence. The delay is derived from a hash of the occurrence's time, so it is reproducible. An
+/// occurrence is never delayed past the next occurrence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Jitter {
-    /// Occurrences are delayed by less than this, in milliseconds.
+    /// Exclusive upper limit for the delay of an occurrence, in milliseconds.
     pub ms: u64,
-    /// Distinguishes tasks: a hash of the task's name, or of the request that submitted it.
+    /// Seed that gives different tasks different delays. It is a hash of the task's name, or of the request that submitted the task.
     pub seed: u64,
 }
 
@@ -201,12 +204,12 @@ pub struct Jitter {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum RequiredOutcome {
-    /// Finished.
+    /// The upstream task must finish successfully.
     #[default]
     Success,
-    /// Failed, missed or cancelled.
+    /// The upstream task must fail, be missed or be cancelled.
     Failure,
-    /// Either.
+    /// The upstream task may end with any outcome.
     Any,
 }
 
@@ -216,7 +219,7 @@ impl RequiredOutcome {
         self.into()
     }
 
-    /// Whether a successful or unsuccessful end is the required one.
+    /// Whether an upstream task's outcome meets this requirement. `success` says whether the upstream task succeeded.
     pub fn is_met_by(self, success: bool) -> bool {
         match self {
             RequiredOutcome::Success => success,

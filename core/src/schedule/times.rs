@@ -3,17 +3,17 @@
 /// A set of seconds of the day. Every selected hour has the same minutes, and every selected minute the same seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct TimesOfDay {
-    /// Bit h is hour h. None of the three masks is empty.
+    /// Bit h is set if hour h is selected. Like `minutes` and `seconds`, this mask always has at least one bit set.
     pub(super) hours: u32,
-    /// Bit m is minute m.
+    /// Bit m is set if minute m is selected.
     pub(super) minutes: u64,
-    /// Bit s is second s.
+    /// Bit s is set if second s is selected.
     pub(super) seconds: u64,
 }
 
 /// All hours.
 pub(super) const ALL_HOURS: u32 = (1 << 24) - 1;
-/// All minutes, or all seconds.
+/// Bit mask that selects all 60 minutes or all 60 seconds.
 pub(super) const ALL_MINUTES_OR_SECONDS: u64 = (1 << 60) - 1;
 
 impl TimesOfDay {
@@ -31,7 +31,8 @@ impl TimesOfDay {
         from_hms(self.hours.trailing_zeros(), self.minutes.trailing_zeros(), self.seconds.trailing_zeros())
     }
 
-    /// Returns the first second in the set from `second` on; `second` may be beyond the day.
+    /// Returns the first selected time at or after `second`, in seconds since midnight. Returns `None` if there is no such time, or if
+    /// `second` is past the end of the day.
     pub(super) fn next(&self, second: i64) -> Option<i64> {
         if second >= 86_400 {
             return None;
@@ -51,7 +52,7 @@ impl TimesOfDay {
         Some(from_hms(found, self.minutes.trailing_zeros(), self.seconds.trailing_zeros()))
     }
 
-    /// Returns the number of seconds in the set before `second`, which may be the end of the day.
+    /// Counts the selected times before `second`. `second` is counted from midnight, and may be 86,400 for the end of the day.
     pub(super) fn count_before(&self, second: i64) -> u64 {
         if second >= 86_400 {
             return self.len();
@@ -68,7 +69,7 @@ impl TimesOfDay {
         u64::from(before)
     }
 
-    /// Returns the nth second in the set, counted from 0 and below [`len`](Self::len).
+    /// Returns the nth selected time, in seconds since midnight. `number` is zero-based and must be less than [`len`](Self::len).
     pub(super) fn nth_second(&self, number: u64) -> i64 {
         let per_minute = u64::from(self.seconds.count_ones());
         let per_hour = u64::from(self.minutes.count_ones()) * per_minute;
@@ -88,13 +89,13 @@ fn from_hms(hour: u32, minute: u32, second: u32) -> i64 {
     i64::from(hour * 3600 + minute * 60 + second)
 }
 
-/// Returns the lowest set bit from `bit` on, which is at most 60.
+/// Returns the position of the lowest set bit at or above position `bit`. `bit` must be at most 60.
 fn next_set_bit(bits: u64, bit: u32) -> Option<u32> {
     let rest = bits >> bit << bit;
     (rest != 0).then(|| rest.trailing_zeros())
 }
 
-/// Counts the set bits below `bit`, which is at most 60.
+/// Counts the set bits below position `bit`. `bit` must be at most 60.
 fn count_bits_below(bits: u64, bit: u32) -> u32 {
     (bits & ((1 << bit) - 1)).count_ones()
 }

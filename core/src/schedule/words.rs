@@ -30,7 +30,7 @@ const WEEKEND: u8 = 0b110_0000;
 /// Largest number of times of day to list one by one.
 const LISTED_TIMES_MAX: u32 = 6;
 
-/// Formats `a`, `a and b`, `a, b and c`.
+/// Joins items into an English list such as `a, b and c`. `last` is the word before the last item.
 pub(super) fn format_list(items: &[String], last: &str) -> String {
     match items {
         [] => String::new(),
@@ -39,7 +39,7 @@ pub(super) fn format_list(items: &[String], last: &str) -> String {
     }
 }
 
-/// Formats `1st`, `2nd`, `11th`; negative numbers as `last`, `2nd last`.
+/// Formats a number as an ordinal, such as `1st`, `2nd` or `11th`. Negative numbers count from the end: `last`, `2nd last`.
 pub(super) fn format_ordinal(n: i64) -> String {
     if n == -1 {
         return "last".to_owned();
@@ -55,7 +55,8 @@ pub(super) fn format_ordinal(n: i64) -> String {
     format!("{size}{ending}{}", if n < 0 { " last" } else { "" })
 }
 
-/// Lists the set bits by their names. Three or more in a row become a range, with `separator` between its ends.
+/// Returns the `name` of each set bit. Three or more consecutive bits are written as one range: the first name, `separator`, and the last
+/// name.
 pub fn bit_ranges(bits: u64, separator: &str, name: impl Fn(u32) -> String) -> Vec<String> {
     let mut items = Vec::new();
     let mut rest = bits;
@@ -78,13 +79,13 @@ fn format_bit_ranges(bits: u64, name: impl Fn(u32) -> String) -> String {
     format_list(&bit_ranges(bits, " to ", name), "and")
 }
 
-/// Formats `minute 5` or `minutes 0 and 30`.
+/// Formats a unit with its selected values, for example `minute 5` or `minutes 0 and 30`.
 pub(super) fn format_unit_values(unit: &str, bits: u64) -> String {
     let plural = if bits.count_ones() == 1 { "" } else { "s" };
     format!("{unit}{plural} {}", format_bit_ranges(bits, |n| n.to_string()))
 }
 
-/// Formats the weekdays of a mask that starts with Monday.
+/// Formats the weekdays that are set in `mask`. Bit 0 is Monday.
 pub(super) fn format_weekdays(mask: u8) -> String {
     match mask {
         WORKDAYS => "weekdays".to_owned(),
@@ -106,7 +107,8 @@ pub(super) fn format_interval(interval: i64, unit: &str) -> String {
     }
 }
 
-/// Returns the step of a mask that has every nth number from 0 to 59, if the step divides 60.
+/// Returns n if `mask` contains exactly the multiples of n from 0 to 59, and n divides 60. For example, a mask with 0, 15, 30 and 45
+/// gives 15.
 fn uniform_step(mask: u64) -> Option<u8> {
     (1..=30).find(|n| 60 % n == 0 && range_bits(0, 59, *n) == mask)
 }
@@ -133,7 +135,7 @@ pub(super) fn format_times(TimesOfDay { hours, minutes, seconds }: TimesOfDay) -
     format!("{} in {}", format_minutes_and_seconds(minutes, seconds), format_unit_values("hour", u64::from(hours)))
 }
 
-/// Formats the minutes and seconds of each hour.
+/// Describes the minutes and seconds at which a schedule runs within an hour. Both arguments are bit masks.
 fn format_minutes_and_seconds(minutes: u64, seconds: u64) -> String {
     let often = |mask: u64, unit: &str| uniform_step(mask).map(|n| format_interval(i64::from(n), unit));
     let minute = || format_unit_values("minute", minutes);
@@ -147,13 +149,13 @@ fn format_minutes_and_seconds(minutes: u64, seconds: u64) -> String {
     }
 }
 
-/// Formats the date of a local second.
+/// Formats the date part of `local`, a local time in seconds since 1970.
 pub(super) fn format_date(local: i64) -> String {
     let (year, month, day) = civil::date_from_day(local.div_euclid(DAY_S));
     format!("{year:04}-{month:02}-{day:02}")
 }
 
-/// Formats the time of day of a local second, without seconds if they are 0.
+/// Formats the time of day in `local`, a local time in seconds since 1970. The seconds are omitted if they are 0.
 pub(super) fn format_time(local: i64) -> String {
     let second = local.rem_euclid(DAY_S);
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);

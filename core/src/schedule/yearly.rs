@@ -10,7 +10,8 @@ use super::days::{DaySet, YearKind};
 use super::parts::RruleParts;
 use rrule::Frequency;
 
-/// Returns the days that match all BY-parts except BYEASTER in a year of this kind.
+/// Returns the days in a year of the given kind that match all of the rule's day filters (BYMONTH, BYDAY and so on). BYEASTER is not
+/// applied here.
 pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days: DaySet = month_ranges(parts.months, kind).flat_map(|(first, last)| first..=last).collect();
     if parts.month_days != 0 || parts.month_days_back != 0 {
@@ -52,7 +53,8 @@ fn days_by_month_day(parts: &RruleParts, kind: YearKind) -> DaySet {
     days
 }
 
-/// Ordinals count within the month, or within the year for a YEARLY rule without BYMONTH.
+/// Returns the days selected by BYDAY values that have an ordinal, such as `2MO` (the second Monday). The ordinal counts within the month,
+/// or within the year for a YEARLY rule without BYMONTH.
 fn days_by_nth_weekday(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
     let mut mark = |first: i64, last: i64| {
@@ -78,11 +80,11 @@ fn days_by_nth_weekday(parts: &RruleParts, kind: YearKind) -> DaySet {
     days
 }
 
-/// The weeks of a year that start on WKST.
+/// The week numbering of one year. Weeks start on the weekday that the rule's WKST part names.
 struct Weeks {
-    /// First day of week 1 in this year: 0 if the week started in the year before.
+    /// Day of the year on which week 1 begins, or 0 if week 1 began in the previous year.
     first: i64,
-    /// The first WKST of the year.
+    /// The year's first day on which a week starts. The rule's WKST part says which weekday that is.
     first_start: i64,
     /// Number of weeks.
     count: i64,
@@ -99,14 +101,14 @@ impl Weeks {
         Self { first, first_start, count: days / 7 + days % 7 / 4 }
     }
 
-    /// Returns the first day of a week. For week 1, returns its first day in this year.
+    /// Returns the day of the year on which week `number` begins. Returns 0 for a week 1 that began in the previous year.
     fn start(&self, number: i64) -> i64 {
         let shifted = if self.first != self.first_start { 7 - self.first_start } else { 0 };
         if number > 1 { self.first + (number - 1) * 7 - shifted } else { self.first }
     }
 }
 
-/// BYWEEKNO, also in weeks that belong to two years.
+/// Returns the days of the year that BYWEEKNO selects, including days in weeks that span the turn of the year.
 fn days_by_week_number(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
     let start = parts.week_start;
@@ -139,7 +141,7 @@ fn days_by_week_number(parts: &RruleParts, kind: YearKind) -> DaySet {
     days
 }
 
-/// Returns the number of weeks of the year before.
+/// Returns the number of weeks in the previous year.
 fn weeks_in_previous_year(kind: YearKind, start: u8) -> i64 {
     let days = 365 + i64::from(kind.after_leap);
     let before = YearKind {

@@ -6,16 +6,16 @@ use super::error::{ScheduleError, truncate_for_message};
 use crate::time::Timestamp;
 use jiff::tz::TimeZone;
 
-/// Upper limit of all offsets, in seconds: the limit of jiff, far above any real offset.
+/// Upper bound for any UTC offset, in seconds. This is the limit in the `jiff` crate, and is far above any real offset.
 const OFFSET_MAX: i64 = 26 * 3600;
 
 /// Time zone data, supplied by the node.
 pub trait Zones {
-    /// Returns the zone with an IANA name, if it exists.
+    /// Looks up a time zone by its IANA name. Returns `None` if the name is unknown.
     fn zone(&self, name: &str) -> Option<jiff::tz::TimeZone>;
 }
 
-/// A time zone. UTC is separate because it needs no lookup.
+/// A time zone. UTC has its own variant, because it needs no lookup in the time zone data.
 #[derive(Clone, Debug)]
 pub(super) enum Zone {
     /// Always at offset 0.
@@ -24,7 +24,7 @@ pub(super) enum Zone {
     Named(TimeZone),
 }
 
-/// Upper limit for the length of a gap or a fold, in seconds.
+/// Upper bound for how far one clock change can move the local time forwards or backwards, in seconds.
 const OFFSET_CHANGE_MAX: i64 = 2 * OFFSET_MAX;
 
 /// A period without clock changes.
@@ -32,22 +32,26 @@ const OFFSET_CHANGE_MAX: i64 = 2 * OFFSET_MAX;
 pub(super) struct OffsetPeriod {
     /// The offset from UTC, in seconds.
     pub(super) offset: i64,
-    /// The clock change at its start, if that is recent: the instant, and the offset before it.
+    /// The clock change that began this period, as (instant, previous offset). `None` unless that change happened shortly before the
+    /// instant that was looked up.
     pub(super) start: Option<(i64, i64)>,
-    /// The clock change at its end: the instant, and the offset after it.
+    /// The clock change that ends this period, as (instant, new offset).
     pub(super) end: Option<(i64, i64)>,
 }
 
 impl OffsetPeriod {
-    /// Returns the half-open range of local seconds in which runs can occur, from instant `from` to the end of this period.
+    /// Returns the half-open range of local times, in seconds, in which occurrences can run. The range covers this period from the instant
+    /// `from` to its end.
     pub(super) fn local_range(&self, from: i64, fold: RepeatedTimePolicy) -> (i64, i64) {
         let first = match (self.start, fold) {
-            // Leaves out the second pass of a fold.
+            // If the clock was set back when this period began, skip the repeated local times, because the occurrences at these times
+            // already ran in the previous period.
             (Some((change, before)), RepeatedTimePolicy::First) => change + before,
             _ => i64::MIN,
         };
         let end = match (self.end, fold) {
-            // Leaves out the first pass.
+            // If the clock is set back when this period ends, stop before the local times that will repeat, because they run in the next
+            // period.
             (Some((change, after)), RepeatedTimePolicy::Second) => change + self.offset.min(after),
             (Some((change, _)), _) => change + self.offset,
             (None, _) => i64::MAX,
@@ -61,7 +65,7 @@ impl Zone {
     ///
     /// # Errors
     ///
-    /// When the zone is unknown.
+    /// Fails if the zone is unknown.
     pub(super) fn find(name: &str, zones: &dyn Zones) -> Result<Self, ScheduleError> {
         if matches!(name, "UTC" | "Etc/UTC") {
             return Ok(Self::Utc);
@@ -80,7 +84,7 @@ impl Zone {
 
     /// Returns the last instant to search.
     pub(super) fn last_instant(&self) -> i64 {
-        // Two days before the end of the calendar, so that every offset stays within the range of the zone data.
+        // In zones other than UTC, stop two days before `LAST_DAY`, so that adding any offset stays within the range of the zone data.
         (LAST_DAY - if self.is_utc() { 0 } else { 2 }) * DAY_S + DAY_S - 1
     }
 
@@ -92,7 +96,7 @@ impl Zone {
         }
     }
 
-    /// Returns the local second of an instant.
+    /// Converts Unix seconds to local time, in seconds since 1970 on this zone's clock.
     pub(super) fn to_local(&self, instant: i64) -> i64 {
         instant + self.offset_at(instant)
     }
@@ -124,10 +128,12 @@ impl Zone {
         stretch
     }
 
-    /// Returns the first instant at which a local time runs, or `None` if the clock skips it and the policy drops it.
+    /// Converts a scheduled local time to the first instant at which it runs. Returns `None` if a clock change skips that local time and
+    /// `dst` drops such times.
     ///
-    /// Uses only the offsets of instants and their changes. jiff can also look up a local time directly, but near the last listed change,
-    /// where the rule for later years takes over, its results contradict those offsets.
+    /// The conversion uses only the zone's offsets and transitions, although `jiff` can convert a local time directly. The reason is that
+    /// `jiff`'s direct conversion contradicts these offsets near the last transition listed in the zone data, where a general rule for
+    /// later years takes over.
     pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
         let Zone::Named(zone) = self else {
             return Some(local);
@@ -153,24 +159,23 @@ impl Zone {
     }
 }
 
-/// Returns the first instant of each day, and of the day after it, in a zone's local time. The days are given as days since 1970-01-01. A
-/// skipped day starts where the next one does.
+/// Returns the start and the exclusive end of each local day in `zone`. The days are given as days since 1970-01-01. If a clock change
+/// skips a whole day, that day's start equals its end.
 ///
 /// # Errors
-///
-/// When the zone is unknown.
+/// Fails if the zone is unknown.
 pub fn day_bounds(days: &[i32], zone: &str, zones: &dyn Zones) -> Result<Vec<(Timestamp, Timestamp)>, ScheduleError> {
     let zone = Zone::find(zone, zones)?;
     let begins = |day: i64| {
         let local = day * DAY_S;
-        // `Shift` drops no time.
+        // The `unwrap_or` fallback is never used, because `Shift` maps every local time to an instant.
         from_unix_seconds(zone.local_to_instant(local, DstPolicy::Shift).unwrap_or(local))
     };
     let bounds = |day: &i32| (begins(i64::from(*day)), begins(i64::from(*day) + 1));
     Ok(days.iter().map(bounds).collect())
 }
 
-/// Converts an instant to jiff's type, clamped to the searched years.
+/// Converts Unix seconds to a `jiff::Timestamp`, clamped to the range of years that searches cover.
 fn to_jiff_timestamp(second: i64) -> jiff::Timestamp {
     let second = second.clamp((FIRST_DAY - 2) * DAY_S, (LAST_DAY - 1) * DAY_S);
     // Cannot fail: the clamped range is within jiff's range.

@@ -1,19 +1,19 @@
-//! The parts of the audit log, and where each begins and ends.
+//! The two parts of the audit log, and the range of line numbers that each part holds.
 
 use serde::{Deserialize, Serialize};
 
-/// The two parts of the audit log. Each is limited by itself, so that a flood of tasks cannot push out the record of a token's creation.
-/// The numbers are part of the disk format.
+/// The two parts of the audit log. Each part has its own size limit, so that a flood of task events cannot push out important lines, such
+/// as the creation of a token. The variants' numbers are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum AuditLogPart {
-    /// Changes that need the role `operator` or `admin`, and the use of tokens that work only once.
+    /// The part of the audit log that records uses of one-time tokens, and changes that need the role `operator` or `admin`.
     Cluster = 0,
     /// Everything else: tasks, runs, calendars, workers that connect, and refused calls.
     Tasks = 1,
 }
 
-/// Position of one part of the audit log.
+/// The range of line numbers in one part of the audit log, and the hash of its newest line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AuditLogPosition {
     /// Number of the oldest line.

@@ -4,7 +4,8 @@
 //! kind u8 | version u8 | body (bincode 2, standard config, limited) | crc32c u32 little-endian over all before it
 //! ```
 //!
-//! The body is positional: never edit a struct that was released under a (kind, version); supersede it.
+//! The body identifies fields only by their position. So never change a struct once it has been released under a given kind and version.
+//! Add a new version instead.
 
 use crate::limits::RECORD_BYTES_MAX;
 use crate::time::Timestamp;
@@ -36,9 +37,10 @@ pub enum Kind {
     LedgerLine = 9,
     /// A task id in the name index.
     NameEntry = 10,
-    /// The session of a worker's name.
+    /// An entry in the index that maps a worker's name to its session id.
     WorkerEntry = 11,
-    /// The namespace for which a caller's request key counts, in the expiry index.
+    /// An entry in the expiry index of request keys. A caller-supplied key counts against a namespace's limit, so the entry names that
+    /// namespace.
     RequestExpiry = 12,
     /// [`crate::tables::GroupCapacity`].
     GroupCapacity = 13,
@@ -50,13 +52,13 @@ pub enum Kind {
     CalendarCount = 16,
     /// [`crate::workers::session::DrainedWorker`].
     Drained = 17,
-    /// The session of a worker's journal.
+    /// A session id in the index by worker journal.
     JournalEntry = 18,
     /// [`crate::access::AccessToken`].
     AccessToken = 19,
     /// [`crate::access::Namespace`].
     Namespace = 20,
-    /// Number of tasks in a namespace that use its quota.
+    /// Number of tasks that count against a namespace's quota.
     TaskCount = 21,
     /// [`crate::access::Secret`].
     Secret = 22,
@@ -72,7 +74,7 @@ pub enum Kind {
     Problem = 27,
     /// [`crate::calendar::SourceStatus`].
     SourceStatus = 28,
-    /// Number of the callers' request keys of a namespace.
+    /// Number of caller-supplied request keys in a namespace.
     KeyCount = 29,
     /// [`crate::workers::session::AbsentWorker`].
     Absent = 30,
@@ -84,7 +86,7 @@ pub enum Kind {
     LogEntry = 33,
     /// Consensus: a log position.
     LogPosition = 34,
-    /// Consensus: what the state tables have applied.
+    /// Consensus: how far the log has been applied to the state tables.
     Applied = 35,
     /// Storage: a snapshot's manifest.
     Manifest = 36,
@@ -92,7 +94,7 @@ pub enum Kind {
     Identity = 37,
     /// Storage: the state of the log after a write.
     LogStanding = 38,
-    /// Storage: the agreed member list of a forming cluster.
+    /// Storage: the member list on which the nodes agreed while forming a new cluster.
     Formation = 39,
     /// Backup: the head of a backup file.
     Backup = 40,
@@ -106,7 +108,7 @@ pub enum Kind {
     Provider = 53,
     /// [`crate::run::rate::StartLog`].
     StartLog = 54,
-    /// Ids of the unique tasks with one name that have not ended.
+    /// Ids of the unfinished unique tasks that share a name.
     UniqueTasks = 55,
     /// [`crate::run::queue::QueueCounts`].
     QueueCounts = 56,
@@ -115,10 +117,10 @@ pub enum Kind {
 /// Decoding error.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Shorter than an envelope.
+    /// The input is too short to contain a header and a checksum.
     #[error("{0} bytes are too few for an envelope")]
     TooShort(usize),
-    /// Longer than any record may be.
+    /// The record exceeds the size limit.
     #[error("{0} bytes exceed the limit of {RECORD_BYTES_MAX}")]
     TooLong(usize),
     /// Damaged record.
@@ -137,38 +139,40 @@ pub enum DecodeError {
         /// Stored kind.
         actual: u8,
     },
-    /// Written by a release with another format.
+    /// The record was written by a release that uses a different format version.
     #[error("version {0} is not known to this release")]
     Version(u8),
     /// Invalid body.
     #[error("body: {0}")]
     Body(String),
-    /// Bytes between the body and the checksum.
+    /// Unexpected extra bytes lie between the body and the checksum.
     #[error("{0} bytes follow the body")]
     Trailing(usize),
 }
 
 impl Kind {
-    /// Returns the only version of the kind that this release reads and writes.
+    /// Returns the format version for this record kind. This release reads and writes no other version.
     fn version(self) -> u8 {
         if self == Kind::JournalBlock { JOURNAL_VERSION } else { VERSION }
     }
 }
 
-/// Version of the records of nodes.
+/// Format version of the records that nodes store.
 pub const VERSION: u8 = 4;
-/// Version of a worker's journal. It is separate, so that a new format on the nodes costs no worker its journal.
+/// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still read their journals after the nodes'
+/// format changes.
 const JOURNAL_VERSION: u8 = 3;
 const ENVELOPE_BYTES: usize = 2 + 4;
-/// Largest buffer that a thread keeps. Few records are larger.
+/// Maximum size of the encoding buffer that a thread keeps for reuse. Few records are larger.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
-    /// Buffer for encoding. The size of a record is known only at its end, and a new buffer would be copied whenever it grows.
+    /// Reusable buffer for encoding. A record's size is not known in advance, so a fresh buffer would be reallocated several times as it
+    /// grows.
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Returns what `write` appends to an empty buffer, in memory of exactly that size.
+/// Lets `write` fill the thread's reusable buffer, and returns a copy of the bytes that has no spare capacity.
 fn encode_with_buffer(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut buffer = BUFFER.take();
     buffer.clear();
@@ -180,7 +184,7 @@ fn encode_with_buffer(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     bytes
 }
 
-/// Returns the envelope of `value`.
+/// Encodes `value` as a complete record, with header and checksum.
 pub fn encode<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
     encode_with_buffer(|bytes| {
         write_header(kind, bytes);
@@ -215,16 +219,17 @@ impl EncodedItem {
         Self(encode_with_buffer(|bytes| append_value(item, bytes)))
     }
 
-    /// Returns its size in bytes.
+    /// Returns the size of the encoded command in bytes.
     #[expect(clippy::len_without_is_empty, reason = "no command is empty")]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 }
 
-/// Returns the envelope of an [`Entry`](crate::command::Entry) with these commands: the same bytes as [`encode`].
+/// Builds an encoded [`Entry`](crate::command::Entry) from commands that are already encoded. The result is the same as calling [`encode`]
+/// on the whole entry.
 pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8> {
-    /// Kind and version, then three numbers of at most nine bytes each.
+    /// Maximum header size: two bytes for kind and version, and up to nine bytes each for the term, the time and the number of items.
     const HEADER_BYTES_MAX: usize = 2 + 3 * 9;
     let len: usize = items.iter().map(EncodedItem::len).sum();
     let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + len + 4);
@@ -237,10 +242,10 @@ pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8>
     bytes
 }
 
-/// Decodes an envelope.
+/// Decodes a record that `encode` has produced.
 ///
 /// # Errors
-/// When the length, checksum, kind, version or body is invalid.
+/// Fails if the length, checksum, kind, version or body is invalid.
 pub fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, DecodeError> {
     if bytes.len() < ENVELOPE_BYTES {
         return Err(DecodeError::TooShort(bytes.len()));
@@ -261,7 +266,7 @@ pub fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, Decode
         return Err(DecodeError::Version(content[1]));
     }
     let body = &content[2..];
-    // Bounds what hostile lengths can make the decoder allocate.
+    // Set a size limit, so that a malicious length field cannot make the decoder allocate a huge amount of memory.
     let config = bincode::config::standard().with_limit::<RECORD_BYTES_MAX>();
     let (value, used) =
         bincode::serde::decode_from_slice(body, config).map_err(|e| DecodeError::Body(e.to_string()))?;

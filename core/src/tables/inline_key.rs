@@ -1,15 +1,19 @@
-//! Keys of changes in memory, which are compared and copied many times.
+//! A key type that is fast to compare and copy. It is used for table changes that are held in memory, whose keys are compared and copied
+//! many times.
 
 use std::cmp::Ordering;
 
 const INLINE_WORDS: usize = 5;
-/// Bytes that need no allocation: enough for all keys without a string. The last byte of the words holds the length.
+/// Number of key bytes that are stored inline, without a heap allocation. This is enough for every key that contains no string. One byte is
+/// subtracted, because the last inline byte stores the length.
 const INLINE_BYTES: usize = 8 * INLINE_WORDS - 1;
 
-/// A key whose first bytes are stored as numbers. Keys are ordered like their bytes.
+/// A table key whose leading bytes are stored inline as `u64` words, for fast comparison. These keys sort in the same order as their raw
+/// bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InlineKey {
-    /// The first bytes, big-endian and padded with zeros, then their length, which tells padding from zeros of the key.
+    /// The key's leading bytes as big-endian words, padded with zeros. The last byte stores how many bytes are used, to distinguish the
+    /// padding from zeros that belong to the key.
     head: [u64; INLINE_WORDS],
     tail: Box<[u8]>,
 }
@@ -45,7 +49,7 @@ impl InlineKey {
     }
 }
 
-/// Written out, because the derived order calls `memcmp` for two empty tails.
+/// Implemented by hand for speed: the derived `Ord` calls `memcmp` even if both `tail` fields are empty.
 impl Ord for InlineKey {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {

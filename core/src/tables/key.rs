@@ -1,9 +1,11 @@
-//! Keys of the tables. Only this module knows their bytes.
+//! Keys of the tables. Only this module knows how keys are encoded.
 //!
-//! Each kind of key is declared once, with its typed parts, its table and, where kinds share a table, a tag as its first byte. The
-//! declaration yields a variant of [`Key`], which names one entry, and a type in [`keys`], which gives ranges and decodes what a scan
-//! returns. Tags and the order of parts are a disk format. The key of a record also names the [`Kind`] of its value, so no
-//! reader or writer has to. An index entry has no value.
+//! Each kind of key is declared once, with its typed parts and its table. If several kinds share a table, each kind also has a tag, which
+//! becomes the key's first byte. A declaration generates a variant of [`Key`], which identifies one entry. It also generates a type in
+//! [`keys`], which builds scan ranges and decodes scanned keys. The tags and the order of the parts belong to the disk format.
+//!
+//! The declaration of a record's key also gives the [`Kind`] of its value, so readers and writers need not specify the kind. An index entry
+//! has no value.
 
 mod part;
 
@@ -23,7 +25,7 @@ macro_rules! nested {
     ($first:ty $(, $rest:ty)*) => { ($first, nested!($($rest),*)) };
 }
 
-/// Defines the type in [`keys`] for one kind of key. A key without parts needs none.
+/// Defines the type in [`keys`] for one kind of key. No type is defined for a key that has no parts.
 macro_rules! key_kind {
     ($kind:ident $table:ident $tag:tt) => {};
     ($kind:ident $table:ident $tag:tt $first:ty $(, $rest:ty)*) => {
@@ -42,22 +44,22 @@ macro_rules! key_kind {
                 Self::prefix().all()
             }
 
-            /// Returns the prefix of the keys with this first part.
+            /// Returns the prefix shared by all keys whose first part is `part`.
             pub fn with(part: $first) -> KeyPrefix<nested!($($rest),*)> {
                 Self::prefix().with(part)
             }
 
-            /// Applies [`KeyPrefix::matching`] to the first part.
+            /// Applies [`KeyPrefix::matching`] to the first part of the key.
             pub fn matching(part: Option<$first>) -> KeyRange {
                 Self::prefix().matching(part)
             }
 
-            /// Applies [`KeyPrefix::starting_at`] to the first part.
+            /// Applies [`KeyPrefix::starting_at`] to the first part of the key.
             pub fn starting_at(first: $first) -> KeyRange {
                 Self::prefix().starting_at(first)
             }
 
-            /// Applies [`KeyPrefix::until`] to the first part.
+            /// Returns the key range that [`KeyPrefix::until`] selects, using `last` as the bound for the key's first field.
             pub fn until(last: $first) -> KeyRange {
                 Self::prefix().until(last)
             }
@@ -73,7 +75,7 @@ macro_rules! key_kind {
             /// Returns the parts of a key that must be of this kind.
             ///
             /// # Errors
-            /// The key is damaged.
+            /// Fails if the key is damaged or of another kind.
             #[allow(unused_parens, reason = "as for `decode`")]
             pub fn parts(key: &'a [u8]) -> Result<($first $(, $rest)*), StorageFault> {
                 Self::decode(key).ok_or_else(|| Table::$table.invalid_key())
@@ -99,7 +101,7 @@ macro_rules! define_keys {
                 }
             }
 
-            /// Returns the encoded key. The bytes sort in the order of the parts.
+            /// Returns the encoded key. Encoded keys of one kind sort by their first part, then by their second part, and so on.
             pub fn encode(&self) -> Vec<u8> {
                 let mut bytes = Vec::with_capacity(KEY_CAPACITY);
                 match *self {
@@ -144,7 +146,8 @@ define_keys! {
     Run(run: RunId) in Runs => Run;
     /// An operation in the spool.
     Spool(number: u64) in Spool => SpoolOp;
-    /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting_queue`] merges the priorities.
+    /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting_queue`] merges the entries of all priorities
+    /// into one list by due time.
     Waiting(priority: i8, due: Timestamp, entry: WaitingEntry) in Waiting;
     /// A ready run.
     Ready(position: ReadyPosition) in Ready;
@@ -155,56 +158,60 @@ define_keys! {
     Lost(run: RunId) in Running = 2;
     /// A run that has not ended, by due time.
     Unfinished(due: Timestamp, run: RunId) in Running = 3;
-    /// A parent whose children have not all ended.
+    /// A parent run that waits for its child runs to end.
     Expanded(run: RunId) in Running = 4;
-    /// A child that has not ended.
+    /// A child run that has not ended.
     UnfinishedChild(run: RunId) in Running = 5;
-    /// A child that has not ended and is not LOST, by worker.
+    /// A child run that has not ended and is not LOST, indexed by the worker that it is bound to.
     WorkerChild(worker: &'a str, run: RunId) in Running = 6;
     /// A ready run that uses group capacity, and that only some workers can take.
     Selective(run: RunId) in Running = 27;
 
-    /// An ended run in the finished or failed index, by due time. The end time follows.
+    /// An ended run in the index of finished runs or of failed runs, sorted by due time. The key's last part is the run's end time.
     Ended(outcome: RunOutcome, due: Timestamp, run: RunId, ended: Timestamp) in Ended = 1;
-    /// An ended run of one task, by outcome and number, for retention by count.
+    /// An ended run, indexed by task, outcome and run number. Used to delete the oldest runs if a task has too many.
     EndedOfTask(task: TaskId, outcome: RunOutcome, number: u64) in Ended = 2;
-    /// An ended task, by end time, for retention by count.
+    /// An ended task, indexed by end time. Used to delete the oldest ended tasks if the cluster has too many.
     EndedTask(ended: Timestamp, task: TaskId) in Ended = 3;
-    /// A task, by [`TaskStatus::next_expiry`](crate::task::TaskStatus::next_expiry), for retention by age.
+    /// A task, indexed by [`TaskStatus::next_expiry`](crate::task::TaskStatus::next_expiry). Used to find records that are old enough to be
+    /// deleted.
     Expiry(at: Timestamp, task: TaskId) in Ended = 4;
-    /// An ended task that stays because of its name, by end time.
+    /// An ended task that is exempt from automatic deletion because it has a name, indexed by end time.
     NamedEndedTask(ended: Timestamp, task: TaskId) in Ended = 5;
     /// A failed job, by namespace, queue and end time.
     FailedJob(namespace: &'a str, queue: &'a str, ended: Timestamp, task: TaskId) in Ended = 6;
 
     /// A ledger line.
     Ledger(task: TaskId, line: u64) in Ledger => LedgerLine;
-    /// Outcomes of a task's occurrences up to an instant: spans, or a range (`true`).
+    /// A record with the outcomes of a task's occurrences up to the time `until`. If `is_range` is true, it holds one range of missed or
+    /// skipped occurrences. Otherwise it holds spans of evenly spaced occurrences.
     Outcomes(task: TaskId, is_range: bool, until: Timestamp) in Outcomes => Outcomes;
     /// A task name, by namespace.
     Name(namespace: &'a str, name: &'a str) in Names => NameEntry;
     /// A task with a label, by namespace, label and value.
     Label(namespace: &'a str, label: &'a str, value: &'a str, task: TaskId) in Labels;
 
-    /// Capacity in use of a group, by namespace and name.
+    /// The counters that track how much of a group's capacity is in use, by namespace and group name.
     Group(namespace: &'a str, name: &'a str) in Groups = 1 => GroupCapacity;
-    /// A blocked run of a group, in the order of the ready list.
+    /// A run that waits for capacity in its group. As in the ready list, these runs are sorted by priority and due time.
     Blocked(namespace: &'a str, group: &'a str, priority: i8, due: Timestamp, run: RunId) in Groups = 2;
-    /// A task that waits for the end of another.
+    /// A downstream task that waits for an upstream task to end.
     Dependent(upstream: TaskId, downstream: TaskId) in Groups = 3;
-    /// Recent starts of a group with a rate, by namespace and name.
+    /// The recent start times of a rate-limited group's runs, by namespace and group name.
     StartLog(namespace: &'a str, group: &'a str) in Groups = 4 => StartLog;
-    /// Expiry of a group's log of starts.
+    /// The time at which a group's `StartLog` can be deleted.
     StartLogExpiry(at: Timestamp, namespace: &'a str, group: &'a str) in Groups = 5;
     /// The unique tasks that have not ended, by namespace and name.
     UniqueTasks(namespace: &'a str, name: &'a str) in Groups = 6 => UniqueTasks;
     /// Counters of a queue, by namespace and name.
     Queue(namespace: &'a str, name: &'a str) in Groups = 7 => QueueCounts;
-    /// An upstream run after which a task has yet to run, by that task and the number in its list.
+    /// An ended upstream run for which the downstream `task` has yet to create its own run. `number` is the entry's position in that task's
+    /// `to_follow` range.
     Followed(task: TaskId, number: u64) in Groups = 12 => FollowedRun;
-    /// A task that needs another, by namespace and the name of the needed one.
+    /// Records that `task` lists the upstream task `name` in its `needs` policy.
     NeededBy(namespace: &'a str, name: &'a str, task: TaskId) in Groups = 16;
-    /// An unmet need of a run, by needed task and occurrence. The time is [`Timestamp::MIN`] until the run is paired.
+    /// Records that `run` waits for the occurrence `at` of the upstream `task`. `at` is [`Timestamp::MIN`] until the leader has computed
+    /// the occurrence.
     Need(task: TaskId, at: Timestamp, run: RunId) in Groups = 17;
 
     /// A session.
@@ -213,23 +220,23 @@ define_keys! {
     Worker(name: &'a str) in Sessions = 2 => WorkerEntry;
     /// A drained worker.
     Drained(worker: &'a str) in Sessions = 3 => Drained;
-    /// The session of a worker's journal.
+    /// Maps a worker's journal id to the session that uses this journal.
     Journal(id: u128) in Sessions = 4 => JournalEntry;
-    /// A remembered worker without a session.
+    /// A worker whose session has ended, but which the cluster still remembers.
     Absent(worker: &'a str) in Sessions = 5 => Absent;
-    /// Index of the remembered workers of a token, by their last contact.
+    /// An absent worker, indexed by the access token that it used and by the time of its last contact.
     AbsentOfToken(token: u64, since: Timestamp, worker: &'a str) in Sessions = 6;
 
-    /// A remembered reply under a key of the client library.
+    /// The stored reply to a request whose key was generated by the client library.
     ClientRequest(expires: Timestamp, nonce: u128, owner: u64) in Requests = 1 => Reply;
-    /// A remembered reply under a key that the caller chose.
+    /// A stored reply whose request key the caller chose.
     CallerRequest(namespace: &'a str, key: &'a str, owner: u64) in Requests = 2 => Reply;
-    /// Expiry of a reply under a caller's key, by namespace, key and owner.
+    /// The time at which a `CallerRequest` reply expires. The key's other parts identify that reply.
     CallerKeyExpiry(at: Timestamp, namespace: &'a str, key: &'a str, owner: u64) in Requests = 3 => RequestExpiry;
-    /// Number of the callers' request keys of a namespace.
+    /// Number of caller-supplied request keys in a namespace.
     KeyCount(namespace: &'a str) in Requests = 4 => KeyCount;
 
-    /// The record of counters.
+    /// The scheduler's metadata record, which holds the cluster-wide counters.
     Meta in Meta = 0 => Meta;
     /// The record of cluster settings.
     Config in Meta = 1 => Config;
@@ -251,7 +258,7 @@ define_keys! {
     TokenExpiry(at: Timestamp, id: u64) in Access = 2;
     /// Rules of a namespace.
     Namespace(name: &'a str) in Access = 3 => Namespace;
-    /// Number of tasks in a namespace that use its quota.
+    /// Number of tasks that count against a namespace's quota.
     TaskCount(namespace: &'a str) in Access = 4 => TaskCount;
     /// A secret, by namespace and name.
     Secret(namespace: &'a str, name: &'a str) in Access = 5 => Secret;
@@ -264,7 +271,7 @@ define_keys! {
 
     /// A line of the audit log.
     Audit(part: AuditLogPart, line: u64) in Audit => AuditLine;
-    /// A task in a list, of its namespace or of all namespaces (`None`).
+    /// A task in a `TaskList`, such as the list of failing tasks. `namespace` is `None` for the list that covers all namespaces.
     Listed(list: TaskList, namespace: Option<&'a str>, at: Timestamp, task: TaskId) in Lists;
 
     /// A notification that waits to be sent.
@@ -282,9 +289,10 @@ fn encode_part<'a>(part: impl KeyPart<'a>) -> Vec<u8> {
     bytes
 }
 
-/// Keys and ranges that do not follow from the declarations, mostly because they divide a part.
+/// Keys and ranges that `define_keys!` cannot generate. Most of them need only a piece of a key part, such as the task id within a `RunId`.
 impl<'a> Key<'a> {
-    /// Returns the key of a remembered reply. For the owner, see [`crate::access::Principal::request_key_owner_id`].
+    /// Returns the table key under which the reply to a request is stored. For `owner`, see
+    /// [`crate::access::Principal::request_key_owner_id`].
     pub fn request(key: &'a RequestKey, owner: u64) -> Self {
         match key {
             RequestKey::Client { expires_at, nonce } => Key::ClientRequest(*expires_at, *nonce, owner),
@@ -293,7 +301,7 @@ impl<'a> Key<'a> {
     }
 
     /// Returns the key of the reply that a [`Key::CallerKeyExpiry`] refers to. The bytes after tag and time are copied and not decoded,
-    /// because a caller's key may contain the zero that ends a string.
+    /// because a caller's key may contain a zero byte, which the decoder would take as the end of the string.
     pub fn request_key_from_expiry(expiry: &[u8]) -> Option<Vec<u8>> {
         let (tag, _) = keys::CallerRequest::all();
         Some([&tag, expiry.get(9..)?].concat())
@@ -309,30 +317,33 @@ impl<'a> Key<'a> {
         (Key::Run(RunId::new(task, first)).encode(), (task.0 + 1).to_be_bytes().to_vec())
     }
 
-    /// Returns the range of a task's children with these numbers that have not ended.
+    /// Returns the key range for a task's unfinished child runs whose run numbers lie in `numbers`.
     pub fn unfinished_children_range(task: TaskId, numbers: std::ops::Range<u64>) -> KeyRange {
         let key = |number| Key::UnfinishedChild(RunId::new(task, number)).encode();
         (key(numbers.start), key(numbers.end))
     }
 
-    /// Returns the range of a worker's children: those of one task, or all.
+    /// Returns the key range for the child runs that are bound to `worker`. If `task` is given, the range covers only that task's child
+    /// runs.
     pub fn worker_children_range(worker: &str, task: Option<TaskId>) -> KeyRange {
         let key = |other, number| Key::WorkerChild(worker, RunId::new(task.unwrap_or(TaskId(other)), number)).encode();
         (key(0, 0), key(u64::MAX, u64::MAX))
     }
 
-    /// Returns the range of a task's records of outcomes between two instants, both included.
+    /// Returns the key range for a task's outcome records that end between `from` and `to`, both inclusive.
     pub fn outcomes_range(task: TaskId, is_range: bool, from: Timestamp, to: Timestamp) -> KeyRange {
         let key = |until| Key::Outcomes(task, is_range, until).encode();
         (key(from), [key(to), vec![0]].concat())
     }
 
-    /// Returns a key after the ready or blocked runs that differ from this one only in due time and id.
+    /// Takes the key of a ready or blocked run, and returns a bound that sorts after the keys of all similar runs. Runs are similar if
+    /// their keys differ only in due time and run id.
     pub fn end_of_similar_runs(key: &[u8]) -> Vec<u8> {
         [&key[..key.len().saturating_sub(24)], &[0xff; 25]].concat()
     }
 
-    /// Returns the bounds of a task's runs with one scheduled time, in each index by due time.
+    /// Returns the key bounds for a task's runs that are scheduled for `at`. There is one pair of bounds each for the indexes of
+    /// unfinished, finished and failed runs.
     pub fn runs_at_bounds(task: TaskId, at: Timestamp) -> [(Key<'static>, Key<'static>); 3] {
         let (first, last) = (RunId::new(task, 0), RunId::new(task, u64::MAX));
         let ended = |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));
@@ -340,28 +351,29 @@ impl<'a> Key<'a> {
         [unfinished, ended(RunOutcome::Finished), ended(RunOutcome::Failed)]
     }
 
-    /// Returns the range for [`scan_waiting_queue`] of all entries due at or before `until`.
+    /// Returns the range to pass to [`scan_waiting_queue`] to get all entries that are due at or before `until`.
     pub fn waiting_range_until(until: Timestamp) -> KeyRange {
         (Vec::new(), encode_part(until.plus_millis(1)))
     }
 
-    /// Returns the range of the task names of a namespace that begin with `prefix`.
+    /// Returns the key range for the task names in `namespace` that begin with `prefix`.
     pub fn task_names_range(namespace: &str, prefix: &str) -> KeyRange {
         let from = [&encode_part(namespace), prefix.as_bytes()].concat();
         (from.clone(), end_of_prefix(from))
     }
 
-    /// Returns the range of one class of the ready list.
+    /// Returns the key range for the ready runs in one `class`, that is, the runs with the same worker requirements.
     pub fn ready_runs_range_for_requirements(class: u64) -> KeyRange {
         (encode_part(class), end_of_prefix(encode_part(class)))
     }
 
-    /// Returns a key after all ready runs with the class and priority of this one, and before all later ones.
+    /// Returns a bound that sorts directly after all ready runs that have the same class and priority as `place`.
     pub fn end_of_ready_runs_with_priority(place: ReadyPosition) -> Vec<u8> {
         Key::end_of_similar_runs(&Key::Ready(place).encode())
     }
 
-    /// Returns the range of the unmet needs: of one occurrence, of one task, or all.
+    /// Returns a key range for the runs that wait for upstream occurrences. `task` narrows the range to one upstream task, and `at` narrows
+    /// it further to one occurrence of that task.
     pub fn needs_range(task: Option<TaskId>, at: Option<Timestamp>) -> KeyRange {
         task.map_or_else(keys::Need::all, |task| keys::Need::with(task).matching(at))
     }
@@ -372,20 +384,20 @@ pub fn decode_trailing_number(key: &[u8]) -> Option<u64> {
     key.last_chunk().copied().map(u64::from_be_bytes)
 }
 
-/// Decodes the task at the end of a key of any kind.
+/// Decodes the task id at the end of a key. This works for any kind of key.
 pub fn decode_trailing_task_id(key: &[u8]) -> Option<TaskId> {
     decode_trailing_number(key).map(TaskId)
 }
 
-/// Decodes the run at the end of a key of any kind.
+/// Decodes the run id at the end of a key. This works for any kind of key.
 pub fn decode_run(key: &[u8]) -> Option<RunId> {
     RunId::read(&mut key.last_chunk::<16>()?.as_slice())
 }
 
-/// Scans the waiting queue by due time. Bounds and returned keys lack the priority.
+/// Scans the waiting queue in order of due time, across all priorities. `from`, `to` and the returned keys omit the leading priority byte.
 ///
 /// # Errors
-/// When the table cannot be read.
+/// Fails if the table cannot be read.
 pub fn scan_waiting_queue(view: &impl View, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
     let mut found: Vec<Pair> = Vec::new();
     let mut next = Some(0);
@@ -393,7 +405,7 @@ pub fn scan_waiting_queue(view: &impl View, from: &[u8], to: &[u8], limit: usize
         && let Some((first, _)) = view.scan(Table::Waiting, &[lowest], &[0xff; 2], 1)?.pop()
     {
         let rank = first.first().copied().unwrap_or(lowest);
-        // Entries beyond the last one so far would be cut off.
+        // Once `limit` entries are found, scan only up to the last of them, because later entries would be truncated anyway.
         let to = found.get(limit.wrapping_sub(1)).map_or(to, |(last, _)| last);
         let part = view.scan(Table::Waiting, &[&[rank], from].concat(), &[&[rank], to].concat(), limit)?;
         found.extend(part.into_iter().map(|(key, value)| (key[1..].to_vec(), value)));

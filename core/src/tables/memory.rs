@@ -1,4 +1,4 @@
-//! Tables in memory: the store of the simulation, and the model that RocksDB is tested against.
+//! An in-memory implementation of the tables. The simulation uses it as its store, and tests compare the RocksDB store against it.
 
 use super::{Change, Changes, Pair, Table, View};
 use crate::error::StorageFault;

@@ -51,9 +51,10 @@ pub enum Table {
     Waiting,
     /// Due runs, by priority and due time.
     Ready,
-    /// Assigned and running runs, by session; lost runs; all runs that have not ended, by due time.
+    /// Several indexes of unfinished runs: assigned and running runs by session, lost runs, and all unfinished runs by due time.
     Running,
-    /// Ended runs, by outcome and due time, and by task; ended tasks, by end time; tasks by their next expiry; failed jobs.
+    /// Several indexes of ended work. Ended runs are indexed by outcome and due time, and also by task. Ended tasks are indexed by end
+    /// time. The table also lists tasks by their next expiry, and failed jobs.
     Ended,
     /// Ledger lines, by task.
     Ledger,
@@ -67,17 +68,18 @@ pub enum Table {
     Sessions,
     /// Group capacity in use, recent starts, blocked runs, unique tasks, counters of queues, and tasks that wait for other tasks.
     Groups,
-    /// Remembered replies, by time or by the caller's key, and the number of such keys per namespace.
+    /// Stored replies for repeated requests, keyed by expiry time or by a caller-supplied key. Also counts the caller-supplied keys per
+    /// namespace.
     Requests,
     /// Counters, switches and cluster settings; totals per minute.
     Meta,
     /// Calendars by namespace and name, their number per namespace, the tasks that use them, and the status of their sources.
     Calendars,
-    /// Access tokens, rules and task counts of namespaces, secrets, and the record of cluster keys.
+    /// Holds access tokens, secrets, the record of cluster keys, and each namespace's rules and task count.
     Access,
     /// The audit log.
     Audit,
-    /// Tasks that need attention, in several lists by time.
+    /// Several lists of tasks that need attention, each sorted by time.
     Lists,
     /// Notifications that wait to be sent, in order; open problems; channels.
     Notices,
@@ -90,7 +92,7 @@ impl Table {
     pub const ALL: [Table; Table::VARIANTS.len()] =
         *Self::VARIANTS.first_chunk().expect("the length is that of the list");
 
-    /// Returns the name on disk.
+    /// Returns the name under which the table is stored on disk.
     pub fn name(self) -> &'static str {
         self.into()
     }
@@ -109,19 +111,19 @@ pub trait View {
     /// Returns the value of a key.
     ///
     /// # Errors
-    /// A fault, which stops the node.
+    /// Fails if the table cannot be read. Such a fault stops the node.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault>;
 
     /// Returns up to `limit` pairs with `from <= key < to`, ascending.
     ///
     /// # Errors
-    /// A fault, which stops the node.
+    /// Fails if the table cannot be read. Such a fault stops the node.
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
 
     /// Returns up to `limit` pairs with `from <= key < to`, descending.
     ///
     /// # Errors
-    /// A fault, which stops the node.
+    /// Fails if the table cannot be read. Such a fault stops the node.
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
 }
 
@@ -138,21 +140,21 @@ impl<P: Deref<Target: View>> View for P {
     }
 }
 
-/// Capacity in use of a group.
+/// Counts the runs that use a concurrency group's capacity or wait for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GroupCapacity {
-    /// Ready, assigned and running runs.
+    /// Number of runs that occupy a slot in the group: ready, assigned and running runs.
     pub taken: u64,
     /// Blocked runs.
     pub blocked: u64,
-    /// Ready runs with a rate.
+    /// Number of ready runs that have a rate limit. Each of these runs has reserved one of the starts that the limit allows.
     pub reserved: u64,
 }
 
 /// Counters and switches of the whole scheduler: one record, written at most once per batch.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SchedulerMetadata {
-    /// Leader time of the newest entry. Only an operator's reset moves it back.
+    /// Timestamp of the newest log entry, according to the leader's clock. It never decreases, unless an operator resets the clock.
     pub now: Timestamp,
     /// Id of the newest task.
     pub last_task: u64,
@@ -160,7 +162,7 @@ pub struct SchedulerMetadata {
     pub shutdown: Option<String>,
     /// Number of the oldest operation in the spool.
     pub spool_head: u64,
-    /// Number of the next operation in the spool.
+    /// Sequence number that the next spooled operation will get.
     pub spool_tail: u64,
     /// Tasks that wait for a due time or a trigger.
     pub waiting: u64,
@@ -172,56 +174,56 @@ pub struct SchedulerMetadata {
     pub delayed: u64,
     /// Runs whose outcome is unknown.
     pub lost: u64,
-    /// Runs in the finished index.
+    /// Number of runs in the index of finished runs.
     pub finished: u64,
-    /// Runs in the failed index: failed and terminated.
+    /// Number of runs in the index of failed runs, which also includes terminated runs.
     pub failed: u64,
     /// Total missed occurrences.
     pub missed: u64,
     /// Total skipped occurrences.
     pub skipped: u64,
-    /// Total reports with an outdated token.
+    /// Total number of worker reports that came with an outdated attempt token.
     pub stale_reports: u64,
     /// Tasks in the tables.
     pub tasks: u64,
-    /// Remembered replies to the client library.
+    /// Number of replies that are stored under request keys generated by a client library.
     pub requests: u64,
     /// Ended tasks that retention may delete.
     pub ended_tasks: u64,
-    /// Ended tasks that stay because of their names.
+    /// Number of ended tasks that are exempt from automatic deletion because they have a name.
     pub named_ended_tasks: u64,
     /// Calendars in the tables.
     pub calendars: u64,
     /// Newest generation of any calendar.
     pub calendar_generation: u64,
-    /// The latest reset of `now` by an operator.
+    /// The most recent clock reset, in which an operator set back the cluster's time (the field `now`).
     pub clock_reset: Option<ClockReset>,
-    /// Version of the time zone data used for the run times of all tasks. Empty if they must be computed again: before the first leader,
-    /// and after the time was set back.
+    /// Version of the time zone data with which all tasks' run times were computed. An empty string means that the run times must be
+    /// recomputed. This is the case before the first leader is elected, and after the clock was set back.
     pub zone_data: String,
     /// Id of the newest access token.
     pub last_access_token: u64,
     /// Access tokens in the tables.
     pub access_tokens: u64,
-    /// Namespaces with rules.
+    /// Number of namespaces that have their own rules.
     pub namespaces: u64,
     /// Secrets in the tables.
     pub secrets: u64,
-    /// Positions of the parts of the audit log, in the order of [`AuditLogPart`].
+    /// Line range and newest hash for each part of the audit log, indexed by [`AuditLogPart`].
     pub audit: [AuditLogPosition; 2],
-    /// Sessions of workers.
+    /// Number of worker sessions.
     pub sessions: u64,
-    /// Slots of those sessions.
+    /// Total number of slots that the worker sessions offer.
     pub slots: u64,
     /// Tasks in the list of failing tasks.
     pub failing: u64,
-    /// Tasks in the list of paused tasks.
+    /// Number of tasks in the list of paused tasks.
     pub paused: u64,
     /// Beginning of the current minute.
     pub minute_began: Timestamp,
     /// Totals of the current minute.
     pub minute: MinuteTotals,
-    /// Number of the oldest notification that may still wait.
+    /// Sequence number of the oldest notification that may still be unsent.
     pub notice_head: u64,
     /// Number of the next notification.
     pub notice_tail: u64,
@@ -229,18 +231,20 @@ pub struct SchedulerMetadata {
     pub problems: [u64; 7],
     /// Feature level that the cluster uses, see [`crate::tables::level`]. 0 before the first leader has set it.
     pub level: u32,
-    /// A higher feature level that all members support, and since when.
+    /// A higher feature level that all members support but that is not in use yet, and the time since which they have supported it.
     pub next_level: Option<(u32, Timestamp)>,
-    /// Time of the backup from which the cluster was restored. Set until the scheduler is started: until then the cluster sends no
-    /// notifications, because the original cluster may still be running.
+    /// Time of the backup from which the cluster was restored. It is cleared when the scheduler is started. While it is set, the cluster
+    /// sends no notifications, because the original cluster may still be running.
     pub restored_from: Option<Timestamp>,
-    /// Number of task ids that restores have skipped, because the original cluster may have used them after the backup.
+    /// Number of task ids that were skipped when restoring from backups, because the original cluster may have used those ids after the
+    /// backup.
     pub skipped_task_ids: u64,
     /// Set while more tasks are due than the leader can fire in one round.
     pub burst: Option<BacklogPeriod>,
-    /// Hash of all changes of the tables since the beginning of the cluster.
+    /// Running hash over all changes made to the tables since the cluster was created.
     pub history: u64,
-    /// Newest points at which replicas compare their [`history`](Self::history), the oldest first. Unused ones have index 0.
+    /// The latest checkpoints at which replicas compare their [`history`](Self::history) hash, oldest first. An unused element has the log
+    /// index 0.
     pub compare: [HashCheckpoint; HASH_CHECKPOINTS_KEPT],
 }
 
@@ -249,22 +253,26 @@ pub struct SchedulerMetadata {
 pub struct HashCheckpoint {
     /// Log index.
     pub index: u64,
-    /// [`SchedulerMetadata::history`] at that index.
+    /// The value of [`SchedulerMetadata::history`] at `index`.
     pub hash: u64,
 }
 
-/// A time in which leaders have fired one round after the other, because more was due. An occurrence that waits for its turn is not missed.
+/// A period in which more tasks were due than the leader could fire in one round, so the leader ran rounds back to back. An occurrence that
+/// is only waiting for its turn in this backlog does not count as missed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BacklogPeriod {
-    /// Time of the first round.
+    /// Time at which the leader ran the first round of this backlog period.
     pub since: Timestamp,
-    /// Time of the newest round.
+    /// Time of the latest round in which the leader fired due tasks from this backlog.
     pub last: Timestamp,
 }
 
 impl SchedulerMetadata {
-    /// Returns the time up to which occurrences have waited for a leader: the start of the current burst, or else `now`. A break of
-    /// [`MISSED_THRESHOLD_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BACKLOG_WAIT_MS_MAX`] ago.
+    /// Returns the time at which the leader began to work through the current backlog of due tasks, or `now` if there is no backlog. The
+    /// result is at most [`BACKLOG_WAIT_MS_MAX`] in the past.
+    ///
+    /// A backlog period ends if the leader starts no round of firing tasks for [`MISSED_THRESHOLD_MS`], so it survives a leader change that
+    /// takes less time than that.
     pub fn backlog_start_or_now(&self, now: Timestamp) -> Timestamp {
         let is_unbroken = |burst: &BacklogPeriod| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
         self.burst
@@ -273,14 +281,14 @@ impl SchedulerMetadata {
     }
 }
 
-/// A reset of the state's time by an operator.
+/// Records that an operator has set the cluster's time back.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClockReset {
-    /// The time before.
+    /// The cluster's time before the reset.
     pub from: Timestamp,
-    /// The time after.
+    /// The cluster's time after the reset.
     pub to: Timestamp,
-    /// The user who asked for it.
+    /// The user who requested the reset.
     pub principal: String,
 }
 
@@ -290,11 +298,13 @@ impl SchedulerMetadata {
         self.spool_tail - self.spool_head
     }
 
-    /// Continues the history with the changes of an entry, and remembers it at the first entry of each interval.
+    /// Mixes `written`, the hash of one log entry's changes, into the `history` hash. Also stores a checkpoint in `compare` once every
+    /// `COMPARE_INTERVAL_ENTRIES` entries.
     pub(crate) fn update_history_hash(&mut self, index: u64, written: u64) {
         let mut hash = Fnv::default();
         hash.add(&written.to_be_bytes());
-        // Every record ends with its checksum. The checksum of this record covers the previous history hash, too.
+        // Also hash this metadata record's checksum, which is the last four bytes of the encoded record. The record contains the previous
+        // `history` hash, so each hash depends on the one before it.
         let counters = encode(Kind::Meta, &*self);
         hash.add(&counters[counters.len() - 4..]);
         self.history = hash.finish();

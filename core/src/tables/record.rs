@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 /// Reads and decodes a record.
 ///
 /// # Errors
-/// When the table cannot be read or the record cannot be decoded. The fault names table and key.
+/// Fails if the table cannot be read or the record cannot be decoded. The fault names table and key.
 pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
     let (table, bytes) = (key.table(), key.encode());
     view.get(table, &bytes)?.map(|value| decode_record(table, &bytes, &value)).transpose()
@@ -18,7 +18,7 @@ pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>) -> Resu
 /// Decodes the value of a record.
 ///
 /// # Errors
-/// When the value cannot be decoded. The fault names table and key.
+/// Fails if the value cannot be decoded. The fault names table and key.
 pub fn decode_record<T: DeserializeOwned>(table: Table, key: &[u8], value: &[u8]) -> Result<T, StorageFault> {
     let kind = record_kind(table, key).ok_or_else(|| table.invalid_key())?;
     decode(kind, value).map_err(|e| StorageFault::Damaged {
@@ -29,10 +29,10 @@ pub fn decode_record<T: DeserializeOwned>(table: Table, key: &[u8], value: &[u8]
 }
 
 impl SchedulerMetadata {
-    /// Reads the counters and switches.
+    /// Reads the record that holds the scheduler-wide counters and flags.
     ///
     /// # Errors
-    /// The table cannot be read, or is damaged.
+    /// Fails if the table cannot be read, or is damaged.
     pub fn read(view: &impl View) -> Result<Self, StorageFault> {
         Ok(read_record(view, &Key::Meta)?.unwrap_or_default())
     }
@@ -42,7 +42,7 @@ impl<Rest> KeyPrefix<Rest> {
     /// Returns the first `limit` keys with this prefix and their values, both still encoded.
     ///
     /// # Errors
-    /// The table cannot be read, or is damaged.
+    /// Fails if the table cannot be read, or is damaged.
     pub fn scan(self, view: &impl View, limit: usize) -> Result<Vec<Pair>, StorageFault> {
         let table = self.table;
         let (from, to) = self.all();
@@ -52,7 +52,7 @@ impl<Rest> KeyPrefix<Rest> {
     /// Returns the first `limit` records with this prefix, each with its encoded key.
     ///
     /// # Errors
-    /// The table cannot be read, or is damaged.
+    /// Fails if the table cannot be read, or is damaged.
     pub fn records<T: DeserializeOwned>(
         self,
         view: &impl View,
@@ -66,7 +66,7 @@ impl<Rest> KeyPrefix<Rest> {
     /// Returns the first `limit` records with this prefix, without their keys.
     ///
     /// # Errors
-    /// The table cannot be read, or is damaged.
+    /// Fails if the table cannot be read, or is damaged.
     pub fn values<T: DeserializeOwned>(self, view: &impl View, limit: usize) -> Result<Vec<T>, StorageFault> {
         Ok(self.records(view, limit)?.into_iter().map(|(_, record)| record).collect())
     }
@@ -76,7 +76,7 @@ impl<Last: for<'a> KeyPart<'a>> KeyPrefix<(Last, ())> {
     /// Returns the first `limit` ids that an index lists under this prefix. An id is the last part of its key.
     ///
     /// # Errors
-    /// The table cannot be read, or is damaged.
+    /// Fails if the table cannot be read, or is damaged.
     pub fn ids(self, view: &impl View, limit: usize) -> Result<Vec<Last>, StorageFault> {
         let (table, start) = (self.table, self.bytes.len());
         let decode = |(key, _): Pair| Last::read(&mut &key[start..]).ok_or_else(|| table.invalid_key());

@@ -1,4 +1,5 @@
-//! Staged changes on top of a view: readable at once, written in one batch, rolled back when a command is rejected.
+//! Buffers changes in memory on top of a view. Reads see the staged changes immediately. The changes are later written in one batch, or
+//! rolled back if their command is rejected.
 
 mod writes;
 
@@ -56,35 +57,40 @@ pub type Changes = Vec<Change>;
 pub struct StagedView<V: ?Sized> {
     writes: [Writes; Table::ALL.len()],
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
-    /// Hash of the changes of the current entry, in order. Unlike the changes in a batch, they do not depend on which entries share it.
+    /// Hash of the changes that the current log entry has made, in order. Changes are hashed per entry instead of per write batch, so that
+    /// the hash does not depend on which entries share a batch.
     written: u64,
-    /// The hash and the number of ranges at the last [`savepoint`](Self::savepoint).
+    /// The values of `written` and `ranges.len()` at the last [`savepoint`](Self::savepoint).
     kept: (u64, usize),
-    /// Number of changes of the current entry, including those that were undone. A large record counts as several.
+    /// Number of changes that the current log entry has made, including changes that were rolled back. Writing a large record counts as
+    /// several changes.
     changes: usize,
-    /// The last field, so that `apply` can borrow any staged view as `StagedView<dyn View>`.
+    /// The underlying view. It must be the last field, so that `apply` can borrow any staged view as `StagedView<dyn View>`.
     base: V,
 }
 
 impl<V: View + ?Sized> StagedView<V> {
-    /// Begins an entry: [`written`](Self::changes_hash) and [`changes`](Self::change_count) cover the changes from here on.
+    /// Starts a new log entry. This resets [`changes_hash`](Self::changes_hash) and [`change_count`](Self::change_count), so that they cover only the
+    /// new entry.
     pub(crate) fn begin_entry(&mut self) {
         self.written = 0;
         self.changes = 0;
         self.savepoint();
     }
 
-    /// Returns the number of changes of the current entry. Like their hash, it is the same on every replica.
+    /// Returns how many changes the current log entry has made. The number is the same on every replica.
     pub(crate) fn change_count(&self) -> usize {
         self.changes
     }
 
-    /// Returns a hash of the changes of the current entry, or 0 if it has none. Every replica that has the same tables has the same hash.
+    /// Returns a hash of the changes that the current log entry has made, or 0 if it has made no changes. Replicas with the same tables
+    /// compute the same hash.
     pub(crate) fn changes_hash(&self) -> u64 {
         self.written
     }
 
-    /// Counts a change and adds it to the hash. Of a record, its length and the checksum at its end are enough.
+    /// Counts a change and adds it to the hash. Instead of the whole value, only its length and its trailing checksum are hashed, because
+    /// the checksum already covers the contents.
     fn record_change(&mut self, table: Table, key: &[u8], value: &[u8]) {
         let checksum = value.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
         let key = u64::from(crc32c::crc32c(key)) << 32 | u64::from(checksum);
@@ -102,14 +108,16 @@ impl<V: View + ?Sized> StagedView<V> {
 
     /// Removes a key.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        // No value has three bytes, so a deletion hashes differently from every write.
+        // Hash the deletion as a three-byte placeholder. No real value is three bytes long, so a deletion hashes differently from every
+        // write.
         self.record_change(table, &key, &[0; 3]);
         self.writes[table as usize].push(key, None);
     }
 
     /// Removes every key with `from <= key < to`.
     ///
-    /// Use it at most once in a command. After each range deletion, the next read makes RocksDB sort all those in the table's write buffer.
+    /// Call this at most once per command, because it is slow: after each range deletion, the next read makes RocksDB sort all range
+    /// deletions in the table's write buffer.
     pub fn delete_range(&mut self, table: Table, from: Vec<u8>, to: Vec<u8>) {
         if from >= to {
             return;
@@ -123,13 +131,13 @@ impl<V: View + ?Sized> StagedView<V> {
         self.ranges.push((table, from, to));
     }
 
-    /// Keeps what is staged so far: the command was applied.
+    /// Marks the changes staged so far as final, so that `rollback` does not undo them. Called after a command was applied.
     pub fn savepoint(&mut self) {
         self.writes.iter_mut().for_each(Writes::savepoint);
         self.kept = (self.written, self.ranges.len());
     }
 
-    /// Undoes everything since the last [`savepoint`](Self::savepoint): the command was rejected.
+    /// Undoes all changes since the last [`savepoint`](Self::savepoint). This is used when a command is rejected.
     pub fn rollback(&mut self) {
         self.writes.iter_mut().for_each(Writes::rollback);
         self.written = self.kept.0;
@@ -157,7 +165,7 @@ impl<V: View + ?Sized> StagedView<V> {
         if over.is_empty() && self.ranges.iter().all(|(t, ..)| *t != table) {
             return scan_base(&self.base, table, from, to, limit);
         }
-        // Reads the base page by page, leaves out deleted and replaced keys, and adds the staged values.
+        // Read the underlying view page by page. Leave out the keys that staged writes have deleted or replaced, and add the staged values.
         let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
         let (mut low, mut high) = (from.to_vec(), to.to_vec());
         loop {
@@ -182,7 +190,8 @@ impl<V: View + ?Sized> StagedView<V> {
                 break;
             }
         }
-        // Staged keys beyond the last page are cut off below, unless the base has no more pairs.
+        // Add all staged values, even if their keys lie beyond the last page that was read from the base view. If the base view has unread
+        // pairs, `merged` already holds `limit` entries, so `take(limit)` below drops those keys.
         for (key, value) in over {
             if let Some(value) = value {
                 merged.insert(key.clone(), value.clone());
@@ -198,7 +207,7 @@ impl<V> StagedView<V> {
         Self { base, writes: Default::default(), ranges: Vec::new(), written: 0, kept: (0, 0), changes: 0 }
     }
 
-    /// Returns the staged changes, range deletions first. Of several changes of a key, the last one counts.
+    /// Returns the staged changes, range deletions first. If a key appears several times, its last change wins.
     pub fn into_changes(self) -> Changes {
         let mut changes = Vec::with_capacity(self.ranges.len() + self.writes.iter().map(Writes::len).sum::<usize>());
         for (table, from, to) in self.ranges {

@@ -1,32 +1,33 @@
-//! A task's action, as far as the state machine needs to know it.
+//! The parts of a task's action that the state machine needs to know.
 
 use super::DeliveryGuarantee;
 use serde::{Deserialize, Serialize};
 
-/// An action in its encoded form. Only workers read it; the state machine uses the facts beside it.
+/// A task's action in encoded form. Only workers decode `bytes`. The state machine uses only the other fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EncodedAction {
-    /// Queue whose workers execute it. Without one, the nodes' own and the stand-alone workers execute it. Kinds of actions that only some
-    /// of these can run have queues of their own ([`ACTION_KIND_QUEUE_PREFIX`](crate::workers::session::ACTION_KIND_QUEUE_PREFIX)).
+    /// Queue whose workers execute the action. If this is `None`, the workers built into the nodes and the stand-alone workers execute it.
+    /// A kind of action that only some of these workers support has its own queue
+    /// ([`ACTION_KIND_QUEUE_PREFIX`](crate::workers::session::ACTION_KIND_QUEUE_PREFIX)).
     pub queue: Option<String>,
-    /// Default delivery, for tasks that state none and have one try.
+    /// Default delivery guarantee. It applies if the task specifies no guarantee and allows only one try.
     pub delivery: DeliveryGuarantee,
-    /// Where it is carried out.
+    /// Where the action runs.
     pub site: ExecutionLocation,
     /// The action, encoded by `sched-proto`. Equal actions have equal bytes.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
 
-/// Where an action is carried out, and so what it survives.
+/// Where an action runs. This determines whether the action keeps running after its worker has stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ExecutionLocation {
-    /// In the worker's process. The action ends when that process does.
+    /// The action runs in the worker's process, and ends when that process ends.
     #[default]
     Worker,
-    /// On the worker's machine. It survives the worker's process.
+    /// The action runs on the worker's machine, and keeps running if the worker's process ends.
     Machine,
-    /// On other machines, under a name that says which try of which run it is. It survives its worker, and any other worker can reattach to
-    /// it.
+    /// The action runs on other machines, under a name that identifies its run and try. It keeps running if its worker is lost, and any
+    /// other worker can reattach to it.
     Remote,
 }

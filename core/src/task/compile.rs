@@ -4,11 +4,11 @@ use super::TaskSpec;
 use crate::error::Rejection;
 use crate::schedule::{Recurrence, Schedule, Zones};
 
-/// Compiles a task's schedule. `H` in a cron expression is a hash of the task's name. Without a name it is a hash of the schedule's text,
-/// because the task has no id yet when its first run time is computed.
+/// Compiles a task's schedule. `H` in a cron expression is a hash of the task's name. If the task has no name, `H` is a hash of the
+/// schedule's text, because the task has no id yet when its first run time is computed.
 ///
 /// # Errors
-/// Names the invalid part of the schedule and says what is accepted.
+/// Fails if the schedule is invalid. The error names the invalid part and says what is accepted.
 pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence, Rejection> {
     let text;
     let hash_key = match (&spec.name, &spec.schedule) {
@@ -31,7 +31,7 @@ pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence
 /// Runs a schedule computation and catches panics, so that a bug there does not stop all other tasks. Returns `None` after a panic, which
 /// the panic hook has printed.
 pub fn catch_panic<T>(compute: impl FnOnce() -> T) -> Option<T> {
-    // The closure only reads what it borrows, so a panic leaves nothing half-changed.
+    // `AssertUnwindSafe` is correct here, because the closure only reads what it borrows, so a panic leaves nothing half-changed.
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(compute)).ok()
 }
 

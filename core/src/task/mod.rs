@@ -1,7 +1,8 @@
 //! Tasks: their definition, and their run-time state.
 //!
 //! A task has two records. [`Task`] holds the definition, which can be large and rarely changes. [`TaskStatus`] changes with every run, and
-//! copies what firing and completing need. The action is opaque bytes here, so a new kind of action does not change the state machine.
+//! holds a copy of the fields that are needed to create and complete runs. The action is opaque bytes here, so a new kind of action does
+//! not change the state machine.
 
 mod action;
 mod compile;
@@ -36,25 +37,26 @@ use std::ops::Range;
 /// A task's definition: the part of a task that only `update` and `move` change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskSpec {
-    /// Scope of names, groups and limits.
+    /// The task's namespace. Names, groups and limits apply per namespace.
     pub namespace: String,
-    /// Unique in the namespace while the task is not terminated; but see [`IfExists`].
+    /// The task's name. No other task in the namespace can use it until this task is terminated. Tasks with an [`IfExists`] policy are an
+    /// exception.
     pub name: Option<String>,
-    /// Free `key=value` pairs to select by.
+    /// Arbitrary `key=value` pairs by which users can select tasks.
     pub labels: BTreeMap<String, String>,
     /// Owner, as free text.
     pub owner: String,
     /// Description for people.
     pub description: String,
-    /// When it runs.
+    /// The schedule on which the task runs.
     pub schedule: Schedule,
-    /// Its action.
+    /// The action that each run executes.
     pub action: EncodedAction,
-    /// Policies that the owner has stated.
+    /// The policies that the task's owner has set explicitly.
     pub policy: PolicySpec,
     /// Limits of the schedule.
     pub bounds: Bounds,
-    /// The zone in which people read and write the times of a schedule that has none of its own.
+    /// Time zone for entering and displaying the task's times. It applies only if the schedule has no time zone.
     pub zone: Option<String>,
     /// Parameters of its runs.
     pub params: ParamSpecs,
@@ -78,14 +80,14 @@ impl TaskSpec {
         }
     }
 
-    /// Whether the policies `grace` and `missed` apply. A task that runs once has no later occurrence that would make up for a missed one,
-    /// so it runs however late it is, unless it states one of them itself.
+    /// Whether the policies `grace` and `missed` apply. For a task that runs once, they apply only if the task sets either policy
+    /// explicitly. Otherwise such a task runs however late it is, because no later occurrence would make up for the miss.
     pub fn has_grace_period(&self) -> bool {
         ScheduleKind::from_schedule(&self.schedule) != ScheduleKind::OneShot
             || ["grace", "missed"].iter().any(|name| self.policy.get(name).is_some())
     }
 
-    /// Returns the zone in which people read and write the task's times, by its IANA name; `None` means UTC.
+    /// Returns the IANA name of the time zone for entering and displaying the task's times. `None` means UTC.
     pub fn time_zone(&self) -> Option<&str> {
         match &self.schedule {
             Schedule::Cron { zone, .. } | Schedule::Rrule { zone, .. } => Some(zone),
@@ -99,13 +101,13 @@ impl TaskSpec {
 pub struct Task {
     /// The definition.
     pub spec: TaskSpec,
-    /// When it was accepted, by leader time.
+    /// Time at which the task was accepted, by the leader's clock.
     pub created_at: Timestamp,
-    /// Name of the caller that submitted it.
+    /// Name of the caller that submitted the task.
     pub by: String,
-    /// Trace of the call that submitted it.
+    /// Trace context of the call that submitted the task.
     pub trace: Option<TraceContext>,
-    /// The change that gave it this definition; absent for the one that it was accepted with.
+    /// The change that produced this definition. It is `None` if the task still has its original definition.
     pub change: Option<DefinitionChange>,
 }
 
@@ -118,12 +120,12 @@ pub struct DefinitionChange {
     pub at: Timestamp,
     /// Name of the caller.
     pub by: String,
-    /// When the task got its schedule. A delay counts from then.
+    /// Time at which the schedule was last set. A delay in the schedule counts from this time.
     pub schedule_set_at: Timestamp,
 }
 
 impl Task {
-    /// Returns the last change. The acceptance counts as revision 1.
+    /// Returns the last change of the definition. If the task was never changed, its submission is returned as revision 1.
     pub fn last_change(&self) -> DefinitionChange {
         self.change.clone().unwrap_or_else(|| DefinitionChange {
             revision: 1,
@@ -137,14 +139,14 @@ impl Task {
 /// Handling of occurrences that came due while no leader could start them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum MissedRunPolicy {
-    /// None of them runs.
+    /// All missed occurrences are skipped.
     Skip,
-    /// The latest runs.
+    /// Only the latest missed occurrence runs.
     #[default]
     Latest,
-    /// The last `max` run, oldest first.
+    /// The latest `max` missed occurrences run, oldest first.
     All {
-        /// At most this many.
+        /// Maximum number of missed occurrences to run.
         max: u32,
     },
 }
@@ -152,25 +154,26 @@ pub enum MissedRunPolicy {
 /// Handling of an occurrence that comes due while a run of the same task is live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum OverlapPolicy {
-    /// Both run.
+    /// The new run starts alongside the live run.
     Allow,
-    /// The new one is skipped, with a line in the ledger.
+    /// The new occurrence is skipped, and the task's ledger records the skip.
     #[default]
     Skip,
-    /// One waits; further ones are skipped.
+    /// One new run waits for the live run to end. Further occurrences are skipped.
     QueueOne,
-    /// All wait, in order.
+    /// All new runs wait, and start in order.
     QueueAll,
-    /// The running one is cancelled, the new one follows it.
+    /// The live run is cancelled, and the new run starts after it.
     Replace,
 }
 
-/// Handling of a new task while another one with its name has not started. A task with this policy is called *unique*.
+/// Decides what happens if a task is submitted while another task with the same name is waiting to start. A task with this policy is called
+/// *unique*.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IfExists {
     /// The waiting task stays as it is.
     Keep,
-    /// The waiting task gets the new definition and time.
+    /// The new definition and start time replace those of the waiting task.
     Replace,
 }
 
@@ -179,13 +182,14 @@ pub enum IfExists {
 pub struct RetryPolicy {
     /// Total number of tries, the first included; at least 1.
     pub max: u32,
-    /// Before the second try, in milliseconds.
+    /// Delay before the second try, in milliseconds.
     pub delay_ms: u64,
-    /// Each further delay is this many hundredths of the one before: 200 doubles it.
+    /// Each delay after the first is this percentage of the previous delay. For example, 200 doubles the delay each time.
     pub factor_percent: u32,
-    /// No delay is longer, in milliseconds.
+    /// Maximum delay between tries, in milliseconds.
     pub delay_ms_max: u64,
-    /// Longest total snooze of a run, in milliseconds from the first snooze to the end of the last one.
+    /// Maximum time for which a run may postpone itself (snooze), in milliseconds. It counts from the start of the first snooze to the end
+    /// of the last snooze.
     pub snooze_ms_max: u64,
 }
 
@@ -202,9 +206,10 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Returns the delay after the try with this number (from 1) failed, in milliseconds.
+    /// Returns how long to wait after `tries_done` tries have failed, in milliseconds.
     ///
-    /// Jitter adds up to a quarter, so that runs which fail together do not return together. Near the maximum, the range lies below that.
+    /// Jitter adds up to a quarter of the delay, so that runs which fail together are not retried together. If that would exceed
+    /// `delay_ms_max`, the jitter range is moved down to end at `delay_ms_max`.
     pub fn delay_after(&self, run: RunId, tries_done: u32) -> u64 {
         let mut delay = u128::from(self.delay_ms);
         for _ in 1..tries_done.min(64) {
@@ -242,17 +247,18 @@ impl Default for Retention {
 }
 
 impl Retention {
-    /// Returns the age at which a run with this ending is deleted, in milliseconds. A task is deleted with the last run that it can have.
+    /// Returns the age at which a finished or failed run is deleted, in milliseconds. A task that can have no more runs is deleted together
+    /// with its last run.
     pub fn age_ms_max(&self, finished: bool) -> i64 {
         let age = if finished { self.finished_age_ms_max } else { self.failed_age_ms_max };
         i64::try_from(age).unwrap_or(i64::MAX)
     }
 }
 
-/// Handling of an unknown outcome.
+/// Decides whether a run starts again if the outcome of its attempt is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum DeliveryGuarantee {
-    /// Try again: two starts are better than none.
+    /// Start the run again, at the risk that it executes twice.
     #[default]
     AtLeastOnce,
     /// Never start twice: an unknown outcome is shown as LOST.
@@ -263,18 +269,19 @@ pub enum DeliveryGuarantee {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr, Default)]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum TaskState {
-    /// Accepted while the scheduler was shut down, or behind such operations; `Drain` moves it to the waiting queue.
+    /// The task was accepted while the scheduler was shut down, or while earlier operations were still in the spool. `Drain` moves the task
+    /// to the waiting queue.
     #[default]
     Spooled,
-    /// In the waiting queue, or only waiting to be triggered.
+    /// The task is in the waiting queue, or it only waits to be triggered.
     Queued,
-    /// A run of it is alive.
+    /// The task has a live run.
     Running,
-    /// A one-shot whose run failed, was missed, lost or cancelled.
+    /// The task runs only once, and its run failed or was missed, lost or cancelled.
     Failed,
-    /// A one-shot that succeeded, or a schedule that is exhausted.
+    /// The task runs only once and has succeeded, or its schedule has no more occurrences.
     Finished,
-    /// Dequeued: it does not come back, and its name is free.
+    /// The task was dequeued. It never runs again, and its name can be reused.
     Terminated,
 }
 
@@ -284,23 +291,23 @@ impl TaskState {
         self.into()
     }
 
-    /// Whether nothing more happens to the task by itself.
+    /// Whether the task has ended: it has failed, has finished or was terminated.
     pub fn is_ended(self) -> bool {
         matches!(self, TaskState::Failed | TaskState::Finished | TaskState::Terminated)
     }
 }
 
-/// How many occurrences a schedule can have by itself.
+/// Classifies a schedule by how many occurrences it produces without being triggered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default)]
 pub enum ScheduleKind {
-    /// At most one.
+    /// At most one occurrence.
     OneShot,
-    /// Any number.
+    /// Any number of occurrences.
     Periodic,
-    /// None: only when triggered.
+    /// No occurrences: the task runs only when triggered.
     #[default]
     Manual,
-    /// Any number: one after each run of another task.
+    /// One occurrence after each run of an upstream task.
     Chained,
 }
 
@@ -323,16 +330,17 @@ impl ScheduleKind {
 /// The next run time of a task, as the leader computed it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default)]
 pub enum NextRun {
-    /// Due then.
+    /// The next run is due at this time.
     At(Timestamp),
-    /// The schedule has no further occurrence, or never had one by itself (`manual`).
+    /// The schedule has no further occurrence, or the schedule is `manual`.
     #[default]
     Never,
-    /// The search reached its limit: this raises an alarm, and the search is repeated from `retry_at`. It never means "finished".
+    /// The search for the next occurrence reached its limit without a result. This raises an alarm, and the search is repeated at
+    /// `retry_at`. It does not mean that the schedule has ended.
     GaveUp {
         /// When to search again.
         retry_at: Timestamp,
-        /// Nothing was found up to here.
+        /// The search found no occurrence up to this time.
         searched_until: Timestamp,
     },
 }
@@ -344,11 +352,12 @@ pub struct TaskStatus {
     pub state: TaskState,
     /// Grows with every change of the definition or the schedule.
     pub generation: u64,
-    /// How many occurrences the schedule can have by itself.
+    /// Kind of the schedule: one-shot, periodic, manual or chained.
     pub kind: ScheduleKind,
-    /// All policies, settled when the definition was accepted.
+    /// All policies, with the defaults that were filled in when the definition was accepted.
     pub policy: Policy,
-    /// Copied from the definition, as are the namespace and the queue: firing and completing never read the definition with its action.
+    /// Limits of the schedule. This field, `namespace` and `queue` are copied from the definition, so that runs can be created and
+    /// completed without reading the definition and its action.
     pub bounds: Bounds,
     /// See [`TaskSpec::namespace`].
     pub namespace: String,
@@ -358,13 +367,14 @@ pub struct TaskStatus {
     pub waits_for: Vec<TaskId>,
     /// The outcome that the tasks in `waits_for` must have.
     pub waits_on: RequiredOutcome,
-    /// Why it fails without a run when it is due: a task that it waited for ended in the wrong way.
+    /// Set if an upstream task ended without the required outcome. When this task is due, it fails for this reason and gets no run.
     pub fail_reason: Option<NoRunReason>,
-    /// Numbers of the entries for upstream runs after which the task has yet to run, oldest first ([`crate::dependencies::follow::FollowedRun`]).
+    /// Numbers of the pending [`crate::dependencies::follow::FollowedRun`] entries, oldest first. Each entry stands for an upstream run
+    /// after which this task still has to run.
     pub to_follow: Range<u64>,
     /// Whether the task ends because its upstream tasks were removed, and not because their schedules are over.
     pub is_orphan: bool,
-    /// Tasks that wait for the end of this one, or of its runs.
+    /// Number of downstream tasks that wait for this task or its runs to end.
     pub dependents: u32,
     /// The next occurrence.
     pub next: NextRun,
@@ -372,52 +382,55 @@ pub struct TaskStatus {
     pub pause: Option<Pause>,
     /// The last occurrence that was fired, skipped or missed.
     pub last_scheduled: Option<Timestamp>,
-    /// Highest run number, children included.
+    /// The task's highest run number so far, including the numbers of child runs.
     pub runs_created: u64,
-    /// Number of the newest run that is no child.
+    /// Number of the newest run, not counting child runs.
     pub newest_run: u64,
-    /// Runs not yet terminal that may run now, ascending.
+    /// Numbers of the runs that have not ended and are allowed to execute now, in ascending order.
     pub live: Vec<u64>,
-    /// Runs waiting for the live ones to end, in order.
+    /// Numbers of the deferred runs, in order. These runs wait until the runs in `live` have ended.
     pub deferred: Vec<u64>,
-    /// LOST runs, ascending. They are not live.
+    /// Numbers of the LOST runs, in ascending order. These runs are not in `live`.
     pub lost: Vec<u64>,
-    /// Total of finished runs.
+    /// Total number of the task's finished runs.
     pub finished: u64,
     /// Total of failed, missed and terminated runs.
     pub failed: u64,
-    /// The newest ends and misses.
+    /// Summary of recently ended runs and missed occurrences.
     pub recent: RecentActivity,
-    /// Finished run records kept now.
+    /// Number of finished runs that are currently stored.
     pub finished_kept: u32,
-    /// Failed run records kept now.
+    /// Number of failed runs that are currently stored.
     pub failed_kept: u32,
-    /// Where the kept finished and failed runs begin; see [`retention_cursor_mut`](Self::retention_cursor_mut).
+    /// Where the deletion of old runs starts, with one position for finished runs and one for failed runs; see
+    /// [`retention_cursor_mut`](Self::retention_cursor_mut).
     pub oldest: [Option<RetentionCursor>; 2],
-    /// Ended runs that retention keeps, see [`CurrentRun`].
+    /// The newest ended runs, which retention must not delete; see [`CurrentRun`].
     pub current: [Option<CurrentRun>; 4],
-    /// Number of its records of outcomes ([`crate::history::outcomes`]).
+    /// Number of outcome records that are stored for the task ([`crate::history::outcomes`]).
     pub outcome_records: u32,
     /// Whether the definition has a name.
     pub is_named: bool,
-    /// Whether the definition declares parameters. Only then does a new run read it, for their defaults.
+    /// Whether the definition declares parameters. If so, the definition is read for each new run to get the default values.
     pub has_params: bool,
-    /// For a unique task, the spool number of its newest dequeue. While that is spooled, new submissions cannot join the task.
+    /// For a task with an `if_exists` policy: the spool position of the newest request to dequeue it. While that request is in the spool,
+    /// new submissions with the same name are not merged into this task.
     pub spooled_dequeue: Option<u64>,
-    /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
+    /// Total number of lines ever written to the task's ledger. Only the newest [`crate::limits::LEDGER_LINES_MAX`] lines are kept.
     pub ledger_lines: u64,
-    /// When it entered an ended state; for retention.
+    /// Time at which the task ended. Retention counts from this time.
     pub ended_at: Option<Timestamp>,
-    /// The live run that deferred ones wait for although the overlap policy is `allow`: the current run of a backfill or a catch-up.
+    /// Number of the backfill or catch-up run that is live now. Deferred runs wait for this run even if the overlap policy is `allow`.
     pub turn: Option<u64>,
-    /// Runs that have not ended and yield to the others ([`crate::run::RunOrigin::yields`]), ascending.
+    /// Numbers of the runs that have not ended and that let regular runs go first ([`crate::run::RunOrigin::yields`]), in ascending order.
     pub yielding: Vec<u64>,
-    /// Set while the regular runs are late because of a backfill: when the live one was released.
+    /// Time at which the live run was allowed to start. It is set only while a backfill makes the regular runs late.
     pub held_up_at: Option<Timestamp>,
     /// Start time of the newest catch-up run.
     pub caught_up_at: Option<Timestamp>,
     /// See [`EncodedAction::queue`].
     pub queue: Option<String>,
-    /// Whether a run has ever needed this task. If not, the index of needs is never read for it.
+    /// Whether any run has ever depended on this task through the policy `needs`. If not, there is no need to look this task up in the
+    /// index of `needs` dependencies.
     pub is_needed: bool,
 }

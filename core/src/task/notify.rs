@@ -1,4 +1,4 @@
-//! The receivers that a task names.
+//! The receivers of a task's notifications.
 
 use crate::alerts::channel::{NO_CHANNEL, check_name};
 use crate::limits::NOTIFY_URL_BYTES_MAX;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Maximum number of secrets that sign one webhook: the new and the old one, while they are exchanged.
+/// Maximum number of secrets that sign one webhook. During a rotation, both the new and the old secret are used.
 const SIGNING_SECRETS_MAX: usize = 2;
 
 /// Receiver of a notification.
@@ -20,7 +20,7 @@ pub enum NotifyTarget {
 }
 
 impl NotifyTarget {
-    /// Returns the name of the channel, if it is one.
+    /// Returns the name of the channel, or `None` if the receiver is an address.
     pub fn channel(&self) -> Option<&str> {
         match self {
             Self::Channel(name) => Some(name),
@@ -32,7 +32,7 @@ impl NotifyTarget {
 /// Checks the form of an address.
 ///
 /// # Errors
-/// Says what is accepted.
+/// Fails if the address is not a valid `http`, `https` or `mailto` URL. The error says what is accepted.
 pub fn check_address(address: &str) -> Result<(), String> {
     match address.strip_prefix("mailto:") {
         Some(to) if is_mail_address(to) => Ok(()),
@@ -45,11 +45,11 @@ pub fn check_address(address: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the names of the secrets that sign a webhook. They follow its address, in the part that is never sent:
+/// Returns the names of the secrets that sign a webhook. The names are in the fragment of its URL, which is never sent:
 /// `https://example.org/hook#secret=new,old`.
 ///
 /// # Errors
-/// That part has another form.
+/// Fails if the fragment has any other form.
 pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
     let Some((_, part)) = address.split_once('#').filter(|_| is_http_url(address)) else {
         return Ok(Vec::new());
@@ -64,16 +64,16 @@ pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
 /// An item of the policy `notify`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NotifyRule {
-    /// `TO`: the receiver gets the task's [problems](crate::alerts::problem).
+    /// Written as just the receiver, `TO`. The receiver is notified of the task's [problems](crate::alerts::problem).
     Problems(NotifyTarget),
-    /// `end=TO`: the receiver gets the end of every run.
+    /// `end=TO`: the receiver is notified whenever a run ends.
     End(NotifyTarget),
-    /// `none`: the default channels get nothing.
+    /// The rule `none`, which turns off notifications to the default channels.
     NoDefault,
 }
 
 impl NotifyRule {
-    /// Returns the receiver.
+    /// Returns the receiver of the notifications, if the rule names one.
     pub fn target(&self) -> Option<&NotifyTarget> {
         match self {
             Self::Problems(to) | Self::End(to) => Some(to),

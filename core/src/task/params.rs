@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 pub struct ParamSpec {
     /// Explanation for the person who chooses the value.
     pub help: String,
-    /// Value of runs that are given none. Without it, the parameter is required.
+    /// Default value, used if a run is started without this parameter. If there is no default, the parameter is required.
     pub default: Option<String>,
-    /// Allowed values; empty for no such limit.
+    /// Allowed values. An empty list does not restrict the value.
     pub choices: Vec<String>,
     /// Regular expression that must match the whole value.
     pub pattern: Option<String>,
@@ -19,7 +19,7 @@ pub struct ParamSpec {
 /// The parameters of a task, by name.
 pub type ParamSpecs = BTreeMap<String, ParamSpec>;
 
-/// Returns the values of the declared parameters: the given ones, or else the defaults.
+/// Returns a value for each declared parameter: the value in `given`, or else the parameter's default.
 pub fn with_param_defaults(declared: &ParamSpecs, given: &[(String, String)]) -> Vec<(String, String)> {
     let pair = |(name, spec): (&String, &ParamSpec)| {
         let value = given.iter().find(|(key, _)| key == name).map(|(_, value)| value);

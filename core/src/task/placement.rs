@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 /// Tasks that share a limit of concurrent runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConcurrencyGroup {
-    /// Its name in the task's namespace.
+    /// Name of the group within the task's namespace.
     pub name: String,
-    /// A run of this task starts only while fewer runs of the group than this are ready or in progress.
+    /// Maximum number of the group's runs that are ready or in progress. A run of this task starts only while the group is below this
+    /// limit.
     pub limit: u32,
 }
 
 impl ConcurrencyGroup {
-    /// The limit of a group that states none, and only has a rate.
+    /// Value of `limit` for a group that has only a rate limit and no concurrency limit.
     pub const UNLIMITED: u32 = u32::MAX;
 }
 
@@ -22,12 +23,13 @@ impl ConcurrencyGroup {
 pub struct Placement {
     /// Labels a worker must have.
     pub require: BTreeMap<String, String>,
-    /// Preferred labels: the worker with most of them is chosen, then the least loaded one.
+    /// Preferred labels. The worker that has the most of these labels is chosen. In a tie, the least loaded worker is chosen.
     pub prefer: BTreeMap<String, String>,
 }
 
 impl Placement {
-    /// Whether a worker with these labels may take the run. A dedicated one takes only runs that require at least one of them.
+    /// Whether a worker with these labels may take the run. A dedicated worker takes a run only if the run requires at least one of the
+    /// worker's labels.
     pub fn allows(&self, labels: &BTreeMap<String, String>, is_dedicated: bool) -> bool {
         let has = |(label, value)| labels.get(label) == Some(value);
         self.require.iter().all(has) && !(is_dedicated && self.require.is_empty())

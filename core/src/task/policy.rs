@@ -3,8 +3,8 @@
 //! A policy is a field of [`Policy`] and a row of [`POLICIES`]. Flags, task documents, cluster settings, the wire, validation and the
 //! tables in the docs all read the row, so a new policy needs no other declaration.
 //!
-//! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader settles
-//! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::resolve_policy`]).
+//! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader fills
+//! in the remaining policies from the cluster's settings. From then on these values are fixed, or *settled* ([`TaskSpec::resolve_policy`]).
 
 use super::value::PolicyValue;
 use super::{
@@ -19,59 +19,59 @@ use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The settled policies of a task. `Default` gives the built-in values.
+/// All policies of a task, with the defaults filled in. `Default` gives the built-in values.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Policy {
-    /// How late an occurrence may start, in milliseconds; older ones are missed.
+    /// Maximum delay with which an occurrence may start, in milliseconds. After that, the occurrence counts as missed.
     pub grace_ms: u64,
-    /// Which of several missed occurrences run.
+    /// Selects the missed occurrences that still get a run.
     pub missed: MissedRunPolicy,
-    /// Minimum distance between runs that make up for missed occurrences, in milliseconds.
+    /// Minimum interval between runs that make up for missed occurrences, in milliseconds.
     pub catch_up_every_ms: u64,
-    /// Handling of runs of the task that would overlap.
+    /// What happens if two runs of the task would overlap.
     pub overlap: OverlapPolicy,
     /// How failed runs are tried again.
     pub tries: RetryPolicy,
-    /// Handling of an unknown outcome; always set in a settled policy.
+    /// Decides whether a run with an unknown outcome starts again. It is always `Some` after the task's policies have been resolved.
     pub delivery: Option<DeliveryGuarantee>,
     /// How long the cluster waits for a silent worker, in milliseconds. The default depends on `site` and on the schedule.
     pub lease_ms: Option<u64>,
-    /// Where the action is carried out; copied from it.
+    /// Where the task's action is executed. The value is copied from the action.
     pub site: ExecutionLocation,
-    /// Longest attempt, in milliseconds.
+    /// Time limit of one attempt, in milliseconds.
     pub time_limit_ms: Option<u64>,
     /// How long ended runs are kept.
     pub retention: Retention,
     /// Notifications.
     pub notify: Vec<NotifyRule>,
-    /// Number of failed or lost runs in a row that opens a problem.
+    /// A problem (an alert) is opened after this many consecutive runs have failed or were lost.
     pub alert_after: u32,
     /// URL of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
     pub heartbeat_url: Option<String>,
     /// Maximum number of children that run at once.
     pub parallel: Option<u32>,
-    /// Number of failed or LOST children after which a run starts no others.
+    /// A run starts no more child runs after this many of its children have failed or are LOST.
     pub stop_after: Option<u32>,
-    /// Names of the tasks whose runs each run waits for ([`crate::dependencies::needs`]).
+    /// Names of the upstream tasks. Each run of this task waits for their runs ([`crate::dependencies::needs`]).
     pub needs: Vec<String>,
-    /// Set for a unique task.
+    /// Decides what happens if another task with the same name is waiting to start. If this is set, the task is called unique.
     pub if_exists: Option<IfExists>,
-    /// Policies that each run copies.
+    /// Policies that are copied into each run.
     pub run: RunPolicy,
 }
 
-/// Policies that each run copies from its task, so that its indexes can be derived from its record.
+/// Policies that are copied from the task into each run, so that the run's index entries can be derived from the run record alone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RunPolicy {
-    /// Runs with a higher priority start first, then older ones.
+    /// Runs with a higher priority start first. At equal priority, older runs start first.
     pub priority: i8,
-    /// Limit that the task shares with others.
+    /// Concurrency limit that the task shares with other tasks.
     pub group: Option<ConcurrencyGroup>,
-    /// Rate that the task shares with its group.
+    /// Rate limit for starting runs, shared by all tasks in the group.
     pub rate: Option<Rate>,
-    /// Suitable workers.
+    /// Labels that decide which workers may take the run.
     pub placement: Placement,
-    /// Longest time from when the run is scheduled to its end, in milliseconds.
+    /// The run must end within this many milliseconds after its scheduled time.
     pub finish_within_ms: Option<u64>,
     /// Whether the run gets a child on each suitable worker ([`crate::run::children`]).
     pub each_worker: bool,
@@ -103,13 +103,13 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Returns the overlap policy for the runs that the task lists. With `each_worker`, `overlap` holds for the children on each worker
-    /// instead.
+    /// Returns the overlap policy for the task's top-level runs. With `each_worker` this is always `Allow`, because `overlap` then applies
+    /// to the child runs on each worker.
     pub fn task_overlap(&self) -> OverlapPolicy {
         if self.run.each_worker { OverlapPolicy::Allow } else { self.overlap }
     }
 
-    /// Returns how late an occurrence may come due, in milliseconds; older ones are missed.
+    /// Returns how late an occurrence may be and still get a run, in milliseconds. If it is later, it counts as missed.
     pub fn late_ms_max(&self) -> u64 {
         // A run that could no longer finish in time is not started.
         self.grace_ms.min(self.run.finish_within_ms.unwrap_or(u64::MAX))
@@ -118,7 +118,8 @@ impl Policy {
 
 /// A row of [`POLICIES`].
 pub struct PolicyField {
-    /// Name in task documents, in settings and on the wire. The flag has dashes instead of underscores.
+    /// The policy's name in task documents, in settings and on the wire. Its command-line flag has the same name, with dashes instead of
+    /// underscores.
     pub name: &'static str,
     /// Placeholder for the value in help texts.
     pub value: &'static str,
@@ -126,19 +127,19 @@ pub struct PolicyField {
     pub help: &'static str,
     /// A valid value, for error messages and tests.
     pub example: &'static str,
-    /// Returns the value in a policy, with its type and range.
+    /// Returns a reference to the `Policy` field that this `PolicyField` describes, together with the field's type and valid range.
     value_in: fn(&mut Policy) -> PolicyValue<'_>,
 }
 
-/// Describes a policy: its name, placeholder and example, where its value is, and its help text. There are no commas between the first
-/// values, so that rustfmt leaves a row on two lines.
+/// Builds a `PolicyField` from a name, a placeholder, an example, an accessor for the value, and a help text. The first arguments are not
+/// separated by commas, so that rustfmt leaves each call on two lines.
 macro_rules! policy {
     ($name:tt $value:literal $example:literal $value_in:expr, $help:literal) => {
         PolicyField { name: $name, value: $value, help: $help, example: $example, value_in: $value_in }
     };
 }
 
-/// All policies, in the order of help texts and documents.
+/// All policies, in the order in which help texts and documents list them.
 pub static POLICIES: &[PolicyField] = &[
     policy!("overlap" "POLICY" "queue-one" |policy| PolicyValue::Overlap(&mut policy.overlap),
         "What happens to an occurrence that comes due while a run of the task is live"),
@@ -202,7 +203,8 @@ pub static POLICIES: &[PolicyField] = &[
         "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
 ];
 
-/// Name of the policy that takes the value of `keep_for` if a task states only `keep_for`.
+/// Name of the policy for how long failed runs are kept. If a task sets `keep_for` but not this policy, the value of `keep_for` is used for
+/// both.
 const KEEP_FAILED_FOR: &str = "keep_failed_for";
 
 /// How a policy is written in a task document.
@@ -214,7 +216,7 @@ pub enum PolicyValueKind {
     Number,
     /// True or false.
     Flag,
-    /// One of these words, each with its meaning.
+    /// A keyword from this list. Each entry holds a keyword and its meaning.
     Word(Vec<(&'static str, &'static str)>),
     /// A list of strings.
     List,
@@ -223,10 +225,10 @@ pub enum PolicyValueKind {
 }
 
 impl PolicyField {
-    /// Returns the policy with a name.
+    /// Looks up a policy by its name.
     ///
     /// # Errors
-    /// This release does not know the policy. The error names the one that was probably meant.
+    /// Fails if this release does not know the policy. The error suggests the name that was probably meant.
     pub fn from_name(name: &str) -> Result<&'static Self, Rejection> {
         if let Some(found) = POLICIES.iter().find(|policy| policy.name == name) {
             return Ok(found);
@@ -240,17 +242,17 @@ impl PolicyField {
         Err(Rejection::invalid(format!("policy.{}", truncate_for_message(name)), problem))
     }
 
-    /// Returns the built-in default as text. Policies with a default can have another one in the cluster's settings.
+    /// Returns the built-in default as text. If a policy has a built-in default, the cluster's settings can override it.
     pub fn built_in_default(&self) -> Option<String> {
         self.format_values(&Policy::default()).pop()
     }
 
-    /// Returns how it is written in a task document.
+    /// Returns the type that the policy's value has in a task document.
     pub fn value_kind(&self) -> PolicyValueKind {
         (self.value_in)(&mut Policy::default()).value_kind()
     }
 
-    /// Reads a value. A list gets one more item.
+    /// Parses `text` and stores the value in `policy`. If the policy is a list, the value is appended.
     fn parse_into(&self, policy: &mut Policy, text: &str) -> Result<(), Rejection> {
         let read = (self.value_in)(policy).parse(text.trim());
         read.map_err(|problem| {
@@ -259,21 +261,21 @@ impl PolicyField {
         })
     }
 
-    /// Returns the value as text: one for each item of a list, and none for a policy that does not apply.
+    /// Formats the policy's value. A list gives one string per item. The result is empty if the policy does not apply.
     pub fn format_values(&self, policy: &Policy) -> Vec<String> {
         (self.value_in)(&mut policy.clone()).format()
     }
 }
 
-/// The policies that a task asks for, by name, as text in its canonical form. Lists have several strings.
+/// The policies that a task sets explicitly. It maps each policy name to the value as canonical text. A list value has one string per item.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicySpec(BTreeMap<String, Vec<String>>);
 
 impl PolicySpec {
-    /// Reads pairs of names and values. A list has a pair for each item.
+    /// Parses pairs of policy name and value. A list policy takes one pair per item.
     ///
     /// # Errors
-    /// Names the policy, the value, and what is accepted.
+    /// Fails if a pair is invalid. The error names the policy and the value, and says what is accepted.
     pub fn parse<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Result<Self, Rejection> {
         let mut policy = Policy::default();
         let mut fields: Vec<&PolicyField> = Vec::new();
@@ -295,7 +297,7 @@ impl PolicySpec {
     /// Replaces the value of one policy.
     ///
     /// # Errors
-    /// As [`PolicySpec::parse`].
+    /// Fails in the same cases as [`PolicySpec::parse`].
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), Rejection> {
         self.0.extend(Self::parse([(name, text)])?.0);
         Ok(())
@@ -304,7 +306,7 @@ impl PolicySpec {
     /// Adds an item to a policy that is a list.
     ///
     /// # Errors
-    /// As [`PolicySpec::parse`]; nothing has changed then.
+    /// Fails in the same cases as [`PolicySpec::parse`], and then leaves `self` unchanged.
     pub fn add(&mut self, name: &str, text: &str) -> Result<(), Rejection> {
         *self = Self::parse(self.pairs().chain([(name, text)]))?;
         Ok(())
@@ -320,7 +322,7 @@ impl PolicySpec {
         self.0.remove(name);
     }
 
-    /// Returns the value of a policy; the first item of a list.
+    /// Returns the value of a policy. If the policy is a list, returns its first item.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name)?.first().map(String::as_str)
     }
@@ -330,10 +332,10 @@ impl PolicySpec {
         self.0.iter().flat_map(|(name, texts)| texts.iter().map(move |text| (name.as_str(), text.as_str())))
     }
 
-    /// Returns the defaults with these policies in place of theirs.
+    /// Returns a copy of `defaults` in which the policies in `self` override the default values.
     ///
     /// # Errors
-    /// When a newer release has stored a policy that this one does not know.
+    /// Fails if a newer release has stored a policy that this release does not know.
     pub fn apply_to_defaults(&self, defaults: &Policy) -> Result<Policy, Rejection> {
         let mut policy = defaults.clone();
         for (name, text) in self.pairs() {
@@ -345,7 +347,7 @@ impl PolicySpec {
         Ok(policy)
     }
 
-    /// Returns the policies that come from the cluster, among those that have a default.
+    /// Returns the policies that the task does not set and that have a default. The cluster's settings supply their values.
     pub fn fields_using_defaults(&self) -> impl Iterator<Item = &'static PolicyField> {
         let follows = self.get("keep_for").is_some();
         POLICIES.iter().filter(move |field| {
@@ -356,17 +358,18 @@ impl PolicySpec {
 }
 
 impl TaskSpec {
-    /// Returns the policies of the task: those it asks for, and the defaults for the rest.
+    /// Returns all policies of the task. Policies that the task does not set are taken from `defaults`.
     ///
     /// # Errors
-    /// When policies contradict each other.
+    /// Fails if policies contradict each other.
     pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Rejection> {
         let asks_for = |name: &str| self.policy.get(name).is_some();
         let invalid = |name: &str, problem: &str| Rejection::invalid(format!("policy.{name}"), problem);
         let mut policy = self.policy.apply_to_defaults(defaults)?;
-        // A task that asks for several tries implies that starting again does no harm.
+        // If a task explicitly asks for several tries, assume that its action is safe to start again.
         let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
-        // The cluster's tries are meant for commands. They must not repeat a mail or a POST.
+        // Ignore the cluster's default for `tries` if the action executes inside the worker. That default is meant for commands, and must
+        // not cause a mail or a POST request to be sent twice.
         let gets_tries = self.action.site != ExecutionLocation::Worker && policy.tries.max > 1;
         policy.site = self.action.site;
         let delivery = *policy.delivery.get_or_insert(if asks_for_tries || gets_tries {
@@ -407,7 +410,8 @@ impl TaskSpec {
                 "needs a task with a name that runs once: now, at an instant, or after a delay",
             ));
         }
-        // Each run of a downstream task has inputs of its own, so no other run makes up for it.
+        // By default a downstream task queues all overlapping runs. Each run has its own inputs, so no later run would make up for a
+        // skipped run.
         if self.is_chained() && !asks_for("overlap") {
             policy.overlap = OverlapPolicy::QueueAll;
         }
@@ -427,18 +431,20 @@ impl TaskSpec {
         Ok(policy)
     }
 
-    /// Returns the defaults for a changed definition: policies that this definition left to the cluster keep their settled values.
+    /// Returns the default policies for an update of this definition. `settled` holds the task's current policies. If this definition
+    /// leaves a policy unset, the value from `settled` stays its default, even if the cluster's default has changed.
     pub fn defaults_for_update(&self, settled: &Policy, defaults: &Policy) -> Policy {
         let mut kept = defaults.clone();
         for field in self.policy.fields_using_defaults() {
             for text in field.format_values(settled) {
-                // A value that was written as text can always be read back.
+                // Parsing cannot fail, because `format_values` produced the text.
                 let read = field.parse_into(&mut kept, &text);
                 debug_assert!(read.is_ok(), "{read:?}");
             }
         }
         if self.is_chained() {
-            // The old default for `overlap` came from the schedule `after_each`, which the update may replace.
+            // Reset `overlap` to the cluster's default. The old default was specific to the task's `after_each` schedule, and the update
+            // may replace that schedule.
             kept.overlap = defaults.overlap;
         }
         kept

@@ -14,11 +14,11 @@ pub enum OccurrenceOutcome {
     Finished = 1,
     /// Its run failed.
     Failed = 2,
-    /// Its run was cancelled.
+    /// The occurrence's run was cancelled.
     Cancelled = 3,
-    /// It got no run, because no leader could start it in time.
+    /// The occurrence got no run, because no leader could start it in time.
     Missed = 4,
-    /// It got no run on purpose: because of the overlap policy or a calendar.
+    /// The occurrence was skipped on purpose, because of the overlap policy or a calendar.
     Skipped = 5,
 }
 
@@ -32,7 +32,7 @@ impl OccurrenceOutcome {
         OccurrenceOutcome::Skipped,
     ];
 
-    /// Returns the word for people.
+    /// Returns the name of the outcome for display.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -46,7 +46,7 @@ impl OutcomeHistory {
     /// Number of outcomes that are kept.
     pub const OUTCOMES_MAX: u32 = 16;
 
-    /// Adds an outcome. The oldest one beyond the limit is forgotten.
+    /// Adds an outcome. If the history is full, the oldest outcome is dropped.
     pub fn push(&mut self, mark: OccurrenceOutcome) {
         self.0 = self.0 << 4 | mark as u64;
     }
@@ -57,32 +57,33 @@ impl OutcomeHistory {
         bits.map_while(|bits| OccurrenceOutcome::ALL.into_iter().find(|mark| *mark as u64 == bits))
     }
 
-    /// Returns the number of failures since the newest success, as far as this history reaches. Occurrences without a result of their own
-    /// do not count.
+    /// Returns the number of failures since the newest success, as far as this history reaches. Cancelled, missed and skipped occurrences
+    /// are ignored.
     pub fn failures_in_a_row(self) -> u32 {
         let since_success = self.outcomes().take_while(|mark| *mark != OccurrenceOutcome::Finished);
         since_success.filter(|mark| *mark == OccurrenceOutcome::Failed).count() as u32
     }
 }
 
-/// The recent past of a task. Before the first run, each field takes one byte.
+/// Summary of a task's recent runs. Before the first run, each field takes only one byte when serialized.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RecentActivity {
-    /// Newest occurrences.
+    /// Outcomes of the newest occurrences.
     pub strip: OutcomeHistory,
-    /// End of the newest run that finished.
+    /// End time of the newest successful run.
     pub finished_at: Option<Timestamp>,
-    /// End of the newest run that failed.
+    /// End time of the newest failed run.
     pub failed_at: Option<Timestamp>,
     /// Time at which the newest missed occurrence was recorded.
     pub missed_at: Option<Timestamp>,
-    /// Time of the first of the newest consecutive runs that failed or have an unknown outcome. Cancelled runs do not count.
+    /// Time at which the current streak of failures began. A run with an unknown outcome counts as a failure. Cancelled runs are ignored.
     pub failing_since: Option<Timestamp>,
     /// Number of consecutive runs that failed or have an unknown outcome.
     pub failures: u32,
-    /// Number of the run that last finished, failed or was lost, and showed the health of its task; 0 before the first.
+    /// Number of the last run whose outcome (finished, failed or lost) counted towards the task's health. It is 0 if there is no such run
+    /// yet.
     pub health_run: u64,
-    /// Usual duration of runs that finish: a moving average, in milliseconds.
+    /// Usual duration of successful runs, as a moving average in milliseconds.
     pub usual_ms: Option<u64>,
 }
 
@@ -116,15 +117,15 @@ impl RecentActivity {
     }
 }
 
-/// Returns the moving average after one more value, which counts for an eighth.
+/// Returns the moving average after adding `value`, which has a weight of 1/8.
 fn moving_average(before: u64, value: u64) -> u64 {
     let sum = before.saturating_mul(7).saturating_add(value);
     sum.saturating_add(4) / 8
 }
 
 impl TaskStatus {
-    /// Returns since when the task needs attention: its runs fail, or it had only one occurrence, which was missed. A dequeued task needs
-    /// none.
+    /// Returns the time since which the task has been failing. A task is failing if its runs fail, or if its only occurrence was missed.
+    /// Returns `None` for a dequeued task.
     pub fn failing_since(&self) -> Option<Timestamp> {
         let is_missed =
             self.state == TaskState::Failed && self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Missed);

@@ -11,23 +11,25 @@ use serde::{Deserialize, Serialize};
 pub struct Pause {
     /// Note for operators.
     pub note: String,
-    /// When it resumes by itself.
+    /// Time at which the task resumes automatically.
     pub until: Option<Timestamp>,
-    /// Since when, by leader time.
+    /// Start of the pause, by the leader's clock.
     pub since: Timestamp,
 }
 
-/// Lower bounds of the kept runs with one outcome. Retention starts here, without a search.
+/// The position at which retention starts deleting a task's runs, so that it needs no search. It holds lower bounds for the run number and
+/// the end time. A cursor covers either the task's stored finished runs or its failed runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RetentionCursor {
-    /// No kept run has a lower number.
+    /// Lower bound for the run numbers of the stored runs.
     pub number: u64,
-    /// Retention by age has nothing to delete before a run with this end expires.
+    /// Lower bound for the end times of the stored runs. The earliest time at which a run can expire is this time plus the retention
+    /// period.
     pub ended_at: Timestamp,
 }
 
 impl RetentionCursor {
-    /// Returns the bounds of these runs and those of `other`.
+    /// Returns a cursor that covers both `self` and `other`, by taking the minimum of each field.
     #[must_use]
     pub fn merge(self, other: Option<Self>) -> Self {
         let other = other.unwrap_or(self);
@@ -35,20 +37,21 @@ impl RetentionCursor {
     }
 }
 
-/// An ended run that retention keeps, because it is the newest of its kind. A task that can run again or has a name has four, which are
-/// mostly the same:
+/// An ended run that retention keeps, because it is the newest of its kind. If a task can run again or has a name, the following four runs
+/// are kept. Usually they are all the same run:
 ///
-/// 1. the one with the highest number, which `logs` and `wait` read;
-/// 2. the one with the latest scheduled time;
-/// 3. the latest that finished;
-/// 4. the latest that finished and has an occurrence, which other tasks may need.
+/// 1. the run with the highest number, which `logs` and `wait` read;
+/// 2. the run with the latest scheduled time;
+/// 3. the latest run that finished;
+/// 4. the latest finished run that belongs to an occurrence, because downstream tasks may depend on it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CurrentRun {
     /// Run number.
     pub number: u64,
     /// Due time.
     pub scheduled_at: Timestamp,
-    /// Whether retention by age has passed it, and must come back once another run replaces it.
+    /// Whether retention has skipped this run although it is old enough to delete. If so, retention must check the run again once a newer
+    /// run replaces it.
     pub is_overdue: bool,
 }
 
@@ -70,22 +73,22 @@ impl TaskStatus {
         }
     }
 
-    /// Returns the bounds of the kept runs with an outcome. They exist at least while such runs do.
+    /// Returns the retention cursor for the stored runs that have this outcome. The cursor is always `Some` while such runs exist.
     pub fn retention_cursor_mut(&mut self, outcome: RunOutcome) -> &mut Option<RetentionCursor> {
         &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
     }
 
-    /// Lets a run that has just ended replace the current runs that are older.
+    /// Updates `current` after `run` has ended. The run replaces older runs there.
     pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
-        // A task without a name is deleted with its only run, which needs no protection.
+        // Do not protect the only run of an unnamed task from retention, because the task is deleted together with that run.
         let is_only = self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
         if self.kind == ScheduleKind::OneShot && is_only && !self.is_named {
             return;
         }
         let new = CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
-        // The time of a backfill can be compared with that of other runs only if the task has a recurring schedule.
+        // The scheduled time of a backfill run is comparable with the times of other runs only if the task has a recurring schedule.
         let is_dated = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
-        // A run from the future is from before the clock was set back.
+        // Also replace an old run whose time is in the future, because that run was created before the clock was set back.
         let is_later = |old: CurrentRun| {
             is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number) || old.scheduled_at > now
         };
@@ -103,25 +106,26 @@ impl TaskStatus {
         }
     }
 
-    /// Whether the task has ended, and stays until it is dequeued. Its name would otherwise be free, and its file would run it again.
+    /// Whether the task has ended but is kept to reserve its name. Such a task stays until it is dequeued. If the name were free,
+    /// reapplying the file that defines the task would run it a second time.
     pub fn is_kept_for_name(&self) -> bool {
         self.is_named
             && self.policy.if_exists.is_none()
             && matches!(self.state, TaskState::Finished | TaskState::Failed)
     }
 
-    /// Whether the task is [unique](super::IfExists), and waits or runs.
+    /// Whether the task is [unique](super::IfExists) and is still waiting or running.
     pub fn is_unfinished_unique(&self) -> bool {
         self.policy.if_exists.is_some() && (!self.state.is_ended() || self.is_busy())
     }
 
-    /// Whether the task counts against the limit of its namespace.
+    /// Whether the task counts towards its namespace's limit on the number of tasks.
     pub fn uses_task_quota(&self) -> bool {
         !self.state.is_ended() || self.is_kept_for_name()
     }
 
-    /// Returns when the LOST runs of an ended task fail, and the task is deleted unless it is kept for its name. One that was dequeued
-    /// during a run stays until the run ends.
+    /// Returns the time at which an ended task expires. At that time its LOST runs fail, and the task is deleted unless it is kept to
+    /// reserve its name. A task that was dequeued during a run does not expire before the run ends.
     pub fn expires_at(&self) -> Option<Timestamp> {
         if self.is_kept_for_name() && self.lost.is_empty() {
             return None;
@@ -130,7 +134,7 @@ impl TaskStatus {
         Some(ended_at.plus_millis(self.policy.retention.age_ms_max(self.state != TaskState::Failed)))
     }
 
-    /// Returns the earliest time at which retention by age may delete the task or one of its runs.
+    /// Returns the earliest time at which the task or one of its runs may be old enough for retention to delete it.
     pub fn next_expiry(&self) -> Option<Timestamp> {
         let of_runs = self.oldest.iter().zip([true, false]).filter_map(|(oldest, finished)| {
             Some((*oldest)?.ended_at.plus_millis(self.policy.retention.age_ms_max(finished)))
@@ -138,45 +142,50 @@ impl TaskStatus {
         of_runs.chain(self.expires_at()).min()
     }
 
-    /// Whether the next run of a backfill or catch-up may start. If runs may overlap, it waits only for runs of that kind.
+    /// Whether the next run of a backfill or catch-up may start. If the overlap policy is `allow`, that run waits only for other backfill
+    /// or catch-up runs.
     pub fn can_start_sequential_run(&self) -> bool {
         self.turn.is_none() && (self.policy.task_overlap() == OverlapPolicy::Allow || !self.has_regular_live_run())
     }
 
-    /// Returns those of the task's runs that do not yield.
+    /// Returns the regular runs among `numbers`. A run is regular unless it is in `yielding`, the list of runs that let other runs go
+    /// first.
     pub fn regular_runs<'a>(&'a self, numbers: &'a [u64]) -> impl DoubleEndedIterator<Item = u64> + 'a {
         let numbers = numbers.iter().copied();
         numbers.filter(|number| self.yielding.binary_search(number).is_err())
     }
 
-    /// Whether a live run does not yield.
+    /// Whether any live run is regular. A run is regular unless it is in `yielding`, the list of runs that let other runs go first.
     pub fn has_regular_live_run(&self) -> bool {
         self.regular_runs(&self.live).next().is_some()
     }
 
-    /// Returns the number of live and deferred runs that share a limit with a run of this origin.
+    /// Counts live and deferred runs. Regular runs and the runs in `self.yielding` have separate limits, so this counts only the kind that
+    /// `origin` belongs to.
     pub fn count_unfinished_runs(&self, origin: &RunOrigin) -> usize {
         let regular = self.regular_runs(&self.live).count() + self.regular_runs(&self.deferred).count();
         if origin.yields() { self.live.len() + self.deferred.len() - regular } else { regular }
     }
 
-    /// Whether the occurrence `at` overlaps a run only because a backfill has delayed that run. This ends once the regular run has itself
-    /// lasted a whole interval.
+    /// Whether the occurrence `at` overlaps a run only because a backfill has delayed that run. Returns false once the delayed run has
+    /// itself lasted for a whole interval of the schedule.
     pub fn is_held_up_by_backfill(&self, at: Timestamp) -> bool {
         let interval_ms = at.millis_since(self.last_scheduled.unwrap_or(at));
         let is_late = |since| !self.has_regular_live_run() || at.millis_since(since) < interval_ms;
         self.held_up_at.is_some_and(is_late)
     }
 
-    /// Whether the outcome of a run says how the task is now. A retried or LOST run does not, once a later run has an outcome.
+    /// Whether the outcome of this run reflects the task's current health. A retried or LOST run no longer counts once a later run has an
+    /// outcome.
     pub fn shows_health(&self, run: &Run) -> bool {
         let has_had_outcome = run.tries_before.is_some() || run.state.is_lost();
         run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
     }
 
-    /// Returns the lease of an attempt that is assigned now, in milliseconds.
+    /// Returns the lease duration for a newly assigned attempt, in milliseconds.
     pub fn lease_ms(&self) -> u64 {
-        // Before the first occurrence the period is unknown: a daily task may be run by hand a second before it.
+        // The task's period (the time between two occurrences) is unknown until its first occurrence. The time from now to the next
+        // occurrence cannot be used instead, because a daily task may be run by hand a second before it is due.
         let period = match (self.kind, self.last_scheduled, self.next) {
             (ScheduleKind::Periodic, Some(last), NextRun::At(next)) => u64::try_from(next.millis_since(last)).ok(),
             _ => None,
@@ -187,7 +196,8 @@ impl TaskStatus {
         })
     }
 
-    /// Adds a run to the live runs. A backfill or catch-up run also takes the task's `turn`, if that is free.
+    /// Adds a run to the live runs. If it is a backfill or catch-up run and `self.turn` is `None`, also stores its number in `self.turn`,
+    /// so that deferred runs wait for it.
     pub(crate) fn add_live_run(&mut self, run: &Run) {
         if let Err(at) = self.live.binary_search(&run.id.number) {
             self.live.insert(at, run.id.number);
@@ -195,7 +205,7 @@ impl TaskStatus {
         }
     }
 
-    /// Removes a run from the live runs, so that others need not wait for it.
+    /// Removes a run from the live runs, so that other runs need not wait for it.
     pub fn remove_live_run(&mut self, number: u64) {
         self.live.retain(|live| *live != number);
         if self.turn == Some(number) {
@@ -203,8 +213,8 @@ impl TaskStatus {
         }
     }
 
-    /// Whether the task's outcome is final for the tasks that wait for it: it was dequeued, or has ended without a LOST run. A LOST run may
-    /// still turn out to have finished.
+    /// Whether the task's outcome is final for its downstream tasks. This is the case if the task was dequeued, or has ended without a LOST
+    /// run. A LOST run may still turn out to have finished.
     pub fn has_final_outcome(&self) -> bool {
         self.state == TaskState::Terminated || self.state.is_ended() && self.lost.is_empty()
     }

@@ -1,6 +1,6 @@
-//! Validation of requests before they are proposed, so that invalid ones never reach the log.
+//! Validates requests before they are proposed, so that invalid requests never reach the log.
 //!
-//! Fields of a task have the names that they have in a task document, so that every client can use its own words for them.
+//! Errors refer to a task's fields by their names in a task document. Each client can translate these names into its own terms.
 
 use crate::calendar::{CalendarSource, CalendarSpec, SUPPORTED_DAYS};
 use crate::error::Rejection;
@@ -10,11 +10,11 @@ use crate::task::{Policy, ScheduleKind, TaskSpec};
 use crate::text::{is_http_url, truncate_for_message};
 use crate::time::Timestamp;
 
-/// Checks a task as a client asks for it, and settles its policies. The schedule's own grammar is checked when it is compiled, and the
-/// action when it is encoded.
+/// Validates a task that a client submitted, and returns its policies with the defaults filled in. The syntax of the schedule is checked
+/// separately when the schedule is compiled. The action is checked when it is encoded.
 ///
 /// # Errors
-/// Names the field, what is wrong with it, and what would be accepted.
+/// The error names the invalid field, and says what is wrong and what would be accepted.
 pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Rejection> {
     validate_name("namespace", &spec.namespace)?;
     if let Some(text) = &spec.name {
@@ -61,7 +61,7 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
     spec.resolve_policy(defaults)
 }
 
-/// Returns the digits of a string that parsers of ids take for a number. They accept a plus sign.
+/// Returns the digits of `text` if an id parser would read `text` as a number. Id parsers accept a leading plus sign.
 fn id_digits(text: &str) -> Option<&str> {
     let digits = text.strip_prefix('+').unwrap_or(text);
     (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
@@ -134,10 +134,10 @@ fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a calendar. Whether its zone is known is seen when it is compiled.
+/// Validates a calendar. An unknown time zone is detected later, when the calendar is compiled.
 ///
 /// # Errors
-/// Names the field, what is wrong with it, and what would be accepted.
+/// The error names the invalid field, and says what is wrong and what would be accepted.
 pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
     validate_text("description", &calendar.description)?;
     validate_name("zone", &calendar.zone)?;
@@ -168,7 +168,7 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
 /// Checks the source of a calendar.
 ///
 /// # Errors
-/// Names the field, what is wrong with it, and what would be accepted.
+/// Fails if a field is invalid. The error names the invalid field, and says what is wrong and what would be accepted.
 pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection> {
     let (url, most) = (&source.url, limits::NOTIFY_URL_BYTES_MAX);
     let is_file = source.file_path().is_some_and(|path| path.len() > 1 && path.starts_with('/'));
@@ -189,10 +189,10 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
     Ok(())
 }
 
-/// Checks a name: of a task, namespace, label, worker, owner.
+/// Validates the name of a task, namespace, label, worker or owner.
 ///
 /// # Errors
-/// Empty, too long, or with control characters.
+/// Fails if the name is empty, is too long, contains control characters, or begins or ends with a space.
 pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::NAME_BYTES_MAX;
     if text.is_empty() || text.len() > most {
@@ -209,10 +209,10 @@ pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a string for people: a description, a note, a message.
+/// Validates free text, such as a description, a note or a message.
 ///
 /// # Errors
-/// Too long.
+/// Fails if the text is too long.
 pub fn validate_text(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::TEXT_BYTES_MAX;
     if text.len() > most {
@@ -229,10 +229,10 @@ pub(crate) fn validate_count(field: &str, given: usize, most: usize) -> Result<(
     Ok(())
 }
 
-/// Checks the parameters of a trigger.
+/// Validates the parameters with which a run is triggered.
 ///
 /// # Errors
-/// Too many, too long, or names that are not valid in an environment.
+/// Fails if there are too many parameters, if they are too long, or if a name is not valid for an environment variable.
 pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Rejection> {
     validate_count("params", params.len(), limits::TRIGGER_PARAMS_MAX)?;
     for (key, value) in params {
@@ -287,7 +287,7 @@ fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
 /// Checks a duration in milliseconds.
 ///
 /// # Errors
-/// Too long.
+/// Fails if the duration is too long.
 pub fn validate_duration(field: &str, ms: u64) -> Result<(), Rejection> {
     if ms > limits::DURATION_MS_MAX {
         return Err(Rejection::invalid(

@@ -23,7 +23,8 @@ pub(super) enum PolicyValue<'a> {
     Limit(&'a mut Option<u64>),
     /// A whole number in a range.
     Number(&'a mut u32, RangeInclusive<u32>),
-    /// True or false. False counts as absent, so that it cannot be a default of the cluster.
+    /// True or false. False is treated as not set. A flag therefore has no built-in default, and the cluster's settings cannot give it a
+    /// default either.
     Flag(&'a mut bool),
     /// A number of workers.
     Workers(&'a mut Option<u32>),
@@ -34,14 +35,14 @@ pub(super) enum PolicyValue<'a> {
     Missed(&'a mut MissedRunPolicy),
     Overlap(&'a mut OverlapPolicy),
     Delivery(&'a mut Option<DeliveryGuarantee>),
-    /// A duration in the range of leases.
+    /// A duration that is valid for a lease.
     Lease(&'a mut Option<u64>),
     Group(&'a mut Option<ConcurrencyGroup>),
     Rate(&'a mut Option<Rate>),
     IfExists(&'a mut Option<IfExists>),
     Labels(&'a mut BTreeMap<String, String>),
     Notify(&'a mut Vec<NotifyRule>),
-    /// Names of tasks. A string may have several, separated by commas.
+    /// Task names. One string may contain several names, separated by commas.
     Tasks(&'a mut Vec<String>),
     /// An http or https URL.
     Url(&'a mut Option<String>),
@@ -66,7 +67,7 @@ impl PolicyValue<'_> {
         }
     }
 
-    /// Returns the value as text: one for each item of a list, none for an absent value.
+    /// Formats the value. A list gives one string per item. The result is empty if the value is not set.
     pub(super) fn format(self) -> Vec<String> {
         let text = match self {
             PolicyValue::Duration(ms) => format_duration(*ms),
@@ -100,10 +101,10 @@ impl PolicyValue<'_> {
         vec![text]
     }
 
-    /// Reads a value; lists get one more item.
+    /// Parses `text` and stores the value. If the policy is a list, the value is appended.
     ///
     /// # Errors
-    /// Describes what is wrong with the text.
+    /// The error describes what is wrong with the text.
     pub(super) fn parse(self, text: &str) -> Result<(), String> {
         let not = |expected: &str| format!("{:?} is not {expected}", truncate_for_message(text));
         let duration = || parse_duration(text).ok().filter(|ms| *ms <= DURATION_MS_MAX);
@@ -119,7 +120,7 @@ impl PolicyValue<'_> {
             PolicyValue::Workers(count) => *count = Some(parse_in_range(text, &(1..=CHILDREN_MAX as u32))?),
             PolicyValue::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
             PolicyValue::Factor(percent) => match text.parse::<f64>() {
-                // Within this range the cast is exact to the hundredth.
+                // For a factor from 1 to 100, the cast to hundredths preserves two decimal places exactly.
                 Ok(factor) if (1.0..=100.0).contains(&factor) => *percent = (factor * 100.0).round() as u32,
                 _ => return Err(not("a number from 1 to 100")),
             },

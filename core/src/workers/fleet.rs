@@ -1,4 +1,5 @@
-//! Selects the workers for a run on each worker ([`crate::run::children`]), and finds out why a worker cannot take its child.
+//! Selects the workers for a task with the policy `each_worker`, which gets one child run per worker ([`crate::run::children`]). Also finds
+//! out why a worker cannot take its child run.
 //!
 //! Absent workers are selected too, so that a machine that is down causes a failure instead of being left out unnoticed.
 
@@ -13,13 +14,14 @@ use crate::time::Timestamp;
 use crate::workers::session::{AbsentWorker, DrainedWorker, Session};
 use std::collections::BTreeSet;
 
-/// Maximum number of sessions, and of absent workers, to read.
+/// Maximum number of records to read when listing sessions or absent workers.
 const WORKERS_READ_MAX: usize = 100_000;
 
-/// Returns why the worker of a child cannot take it. Returns `None` if it can, or if the run is no child.
+/// Returns the reason why a child run cannot start on the worker that it is bound to. Returns `None` if the worker can take the run, or if
+/// the run is not a child run.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerAbsence>, StorageFault> {
     let Some(worker) = run.required_worker() else {
         return Ok(None);
@@ -29,7 +31,7 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
         Ok(Some(WorkerAbsence {
             worker: worker.to_owned(),
             kind,
-            // A skip must not hide a failed or lost attempt.
+            // Skip the child run only if it has no failed or lost attempt, because skipping would hide that attempt.
             skips_child: is_intended && run.tries + run.losses == run.tries_before.unwrap_or(0),
         }))
     };
@@ -55,19 +57,19 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
     }
 }
 
-/// Returns the workers that the cluster remembers although they have no session, by name.
+/// Returns the workers that the cluster remembers although they have no session, sorted by name.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFault> {
     keys::Absent::prefix().values(view, WORKERS_READ_MAX)
 }
 
-/// Returns the names of the workers that get a child of a parent. If there are too many, it returns one more than the limit, so that the
-/// run fails.
+/// Returns the names of the workers that each get a child run of `parent`. If too many workers match, the result has one more name than the
+/// limit allows, which makes the run fail.
 ///
 /// # Errors
-/// When the tables cannot be read.
+/// Fails if the tables cannot be read.
 pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>, StorageFault> {
     let mut known: Vec<Session> = absent_workers(view)?.into_iter().map(|absent| absent.session).collect();
     for (key, session) in keys::Session::prefix().records::<Session>(view, WORKERS_READ_MAX)? {

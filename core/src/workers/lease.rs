@@ -1,43 +1,48 @@
 //! Leases: how long the cluster waits for a silent worker. `docs/contributing/protocol.md` has the rules.
 //!
-//! A worker without contact stops its attempts shortly before their lease ends, and the leader takes them back shortly after. Both compute
-//! their margins here, so that they agree. They measure the time themselves.
+//! A worker that has lost contact with the leader stops its attempts shortly before their lease ends, and the leader takes them back
+//! shortly after. Both compute their margins here, so that they agree. Each side measures the elapsed time with its own clock.
 
 use std::time::Duration;
 
-/// Lease of a session, and the shortest of an attempt, in milliseconds.
+/// Lease of a session, in milliseconds. It is also the shortest lease that an attempt can have.
 pub const SESSION_LEASE_MS: u64 = 10_000;
-/// Shortest lease of a run that must be [alone](crate::run::queue::Isolation::Alone). It [needs a grant](needs_grant), so the death of its
-/// worker does not count against the run while it waits there.
+/// Minimum lease for a run that must execute [alone](crate::run::queue::Isolation::Alone) on its worker. This lease is long enough that the
+/// run [needs a grant](needs_grant) from the leader before it starts. The leader thus knows whether the run may have started, and does not
+/// blame a worker's crash on a run that was still waiting.
 pub const LONE_RUN_LEASE_MS_MIN: u64 = SESSION_LEASE_MS + 1000;
-/// Default lease of an action that survives its worker: longer than an upgrade, a restart or a short outage of the network.
+/// Default lease for an action that keeps running after its worker exits. The lease outlasts an upgrade, a restart or a short network
+/// outage.
 pub const DETACHED_ACTION_LEASE_DEFAULT_MS: u64 = 5 * 60 * 1000;
-/// Longest lease: a dead machine holds up its runs for this long.
+/// Maximum lease, and thus the longest time for which a dead machine can block its runs.
 pub const MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Returns the silence after which the leader ends a lease: 1 % more for clocks that differ in rate, and a margin.
+/// Returns how long a worker must be silent before the leader ends its lease: the lease, plus 1 % for clock drift, plus a fixed margin.
 pub const fn with_margin_ms(lease_ms: u64) -> u64 {
     lease_ms.saturating_add(lease_ms / 100).saturating_add(900)
 }
 
-/// Longest time between the request to end and the kill, and between the kill and the end of the lease.
+/// Upper limit for the safety margin before a lease ends. An attempt is asked to stop two margins before its lease ends, and is killed one
+/// margin before.
 const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
-/// Returns the times without contact after which an attempt with this lease is asked to end, and is killed.
+/// Returns two timeouts for an attempt with this lease, both counted from the last contact with the leader. After the first, the attempt is
+/// asked to stop. After the second, it is killed.
 pub fn stop_and_kill_timeouts(lease: Duration) -> (Duration, Duration) {
     let margin = (lease / 5).min(STOP_MARGIN_MAX);
     (lease - 2 * margin, lease - margin)
 }
 
-/// Whether an attempt starts only after a `Grant`. Without one, the end of the session's lease takes it back, because it cannot have
-/// started.
+/// Whether the worker must wait for a `Grant` from the leader before it starts an attempt. If such an attempt has no grant yet, it cannot
+/// have started, so the leader takes it back as soon as the session's lease ends.
 pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
     at_most_once || lease_ms > SESSION_LEASE_MS
 }
 
-/// Returns the default lease of an action that survives its worker. `period_ms` is the time between two occurrences of a recurring task.
+/// Returns the default lease of an action that keeps running after its worker exits. `period_ms` is the time between two occurrences of a
+/// recurring task.
 ///
-/// The lease and its margin end within one period, so a dead machine costs at most one further occurrence.
+/// The lease and its margin end within one period, so a dead machine blocks at most one further occurrence.
 pub fn default_detached_lease_ms(period_ms: Option<u64>) -> u64 {
     period_ms.map_or(DETACHED_ACTION_LEASE_DEFAULT_MS, |period| {
         (period / 10 * 9).clamp(SESSION_LEASE_MS, DETACHED_ACTION_LEASE_DEFAULT_MS)

@@ -1,8 +1,8 @@
 //! Worker sessions in the replicated state.
 //!
 //! A session owns the attempts of one worker. It belongs to the worker's journal, not to a connection, so it survives reconnects and
-//! changes of the leader. It remembers how far the journal has grown, and a random number from each opening, which exposes a restored or
-//! copied journal. Heartbeats are not replicated: only the leader sees them.
+//! changes of the leader. The session stores the journal's length, and the nonce of the request that last opened the session. These reveal
+//! a journal that was restored or copied. Heartbeats are not replicated: only the leader sees them.
 
 use crate::access::{AllowList, Principal};
 use crate::ids::{AttemptToken, NodeId, RunId};
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The end of a worker's journal. The session keeps the highest position that the worker reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct JournalPosition {
-    /// Number of records ever written.
+    /// Total number of records ever written to the journal.
     pub length: u64,
     /// Hash over all records ever written.
     pub head: [u8; 16],
@@ -30,68 +30,70 @@ pub struct Session {
     pub node: Option<NodeId>,
     /// Maximum number of concurrent runs.
     pub slots: u32,
-    /// Labels for placement.
+    /// The worker's labels, which determine the runs that it may take.
     pub labels: BTreeMap<String, String>,
     /// Leader time at which the session was opened.
     pub opened_at: Timestamp,
-    /// Log position of the newest `SessionOpen`. Commands that end an earlier opening are rejected.
+    /// Log position of the newest `SessionOpen`. A command to end the session is rejected if it refers to an earlier `SessionOpen`.
     pub opened_at_position: AttemptToken,
     /// Whether the session is closing or expiring. It gets no new runs.
     pub closing: bool,
-    /// Set once the session's lease has expired. The session stays for the attempts that have longer leases.
+    /// Set once the session's lease has expired. The session is then kept while it has attempts with longer leases.
     pub silence: Option<WorkerContactLoss>,
     /// Queues that the worker serves: see [`serves_queue`].
     pub queues: BTreeSet<String>,
     /// Highest journal position that the worker reported; absent if it keeps no journal on disk.
     pub position: Option<JournalPosition>,
-    /// Random number that the worker wrote to its journal before its newest `SessionOpen`; 0 without a journal on disk.
+    /// Nonce that the worker wrote to its journal before its newest `SessionOpen`. It is 0 if the worker keeps no journal on disk.
     pub opening: u64,
-    /// Caller that opened it last. While its token is not valid, the worker gets no new runs.
+    /// The caller that last opened the session. While that caller's token is not valid, the worker gets no new runs.
     pub principal: Principal,
     /// Namespaces whose runs the worker may get.
     pub namespaces: AllowList,
     /// Whether the worker takes only runs that require at least one of its labels.
     pub dedicated: bool,
-    /// Whether the cluster forgets the worker when its session ends, so that tasks for each worker do not wait for it.
+    /// Whether the cluster forgets the worker when its session ends, so that tasks with the policy `each_worker` do not wait for it.
     pub temporary: bool,
 }
 
-/// The silence of a worker whose session's lease has expired.
+/// Tracks how long a worker has been out of contact, once its session lease has expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WorkerContactLoss {
-    /// Leader time of the last contact, for people.
+    /// Time of the last contact by the leader's clock, for display.
     pub since: Timestamp,
-    /// Length of the silence as leaders have measured it, in milliseconds. A new leader continues from here.
+    /// Time without contact that leaders have measured so far, in milliseconds. A new leader continues counting from this value.
     pub ms: u64,
-    /// Length of the silence at which the next lease of an attempt ends, in milliseconds.
+    /// The value of `ms` at which the next of the worker's attempts loses its lease.
     pub next_ms: u64,
-    /// Run at which the next `SessionExpire` continues, if the last one has not seen all.
+    /// The run at which the next `SessionExpire` continues. It is set if the previous `SessionExpire` did not get through all runs of the
+    /// session.
     pub resume: Option<RunId>,
 }
 
 impl Session {
-    /// Whether the cluster remembers the worker after this session. A worker without a journal on disk does not belong to a machine.
+    /// Whether the cluster remembers the worker after this session ends. It forgets temporary workers. It also forgets workers without a
+    /// journal on disk, because they are not tied to a machine.
     pub fn is_remembered(&self) -> bool {
         self.position.is_some() && !self.temporary
     }
 
-    /// Returns the text that the runs of a silent worker show.
+    /// Returns the message that is shown on the worker's runs while there is no contact with the worker.
     pub fn no_contact_message(&self) -> Option<String> {
         let since = self.silence?.since;
         Some(format!("no contact with worker {} since {since}", self.worker))
     }
 }
 
-/// Queue for the work of the cluster itself, such as backups. The workers of nodes serve it in addition to their other runs. Only admins
-/// can submit tasks to it.
+/// Queue for the work of the cluster itself, such as backups. The worker that is built into each node serves this queue in addition to its
+/// other runs. Only admins can submit tasks to it.
 pub const NODE_QUEUE: &str = "sched.node";
-/// Prefix of the queues for kinds of actions that not all workers can run, such as `@container`.
+/// Prefix of queue names such as `@container`. Each such queue is for a kind of action that only some workers can run.
 pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
-/// Queue of workers that take runs without a queue, although they serve others.
+/// Special queue name. A worker that serves named queues lists this name to also take runs that have no queue.
 pub const ANY_QUEUE: &str = "@any";
 
-/// Whether a worker with these queues takes runs of the given queue, or runs without one for `None`. A worker with queues takes only their
-/// runs, unless [`ANY_QUEUE`] is one of them; one without takes only runs without a queue.
+/// Whether a worker that serves `queues` takes a run from `queue`. A run with a queue needs a worker that lists that queue. A run without a
+/// queue (`None`) needs a worker that lists [`ANY_QUEUE`] or has an empty list.
 pub fn serves_queue(queues: &BTreeSet<String>, queue: Option<&str>) -> bool {
     match queue {
         Some(queue) => queues.contains(queue),
@@ -99,49 +101,50 @@ pub fn serves_queue(queues: &BTreeSet<String>, queue: Option<&str>) -> bool {
     }
 }
 
-/// Whether a worker with these queues takes runs of users, and not only those of [`NODE_QUEUE`].
+/// Whether a worker with these queues takes users' runs. This is false only if [`NODE_QUEUE`] is its only queue.
 pub fn serves_users(queues: &BTreeSet<String>) -> bool {
     !queues.iter().eq([NODE_QUEUE])
 }
 
 impl Session {
-    /// Returns its slots for runs of users.
+    /// Returns the number of slots that the worker offers for users' runs.
     pub fn user_slots(&self) -> u64 {
         if serves_users(&self.queues) { self.slots.into() } else { 0 }
     }
 }
 
-/// A worker whose session has ended. It still gets children, so that a machine that is down does not drop out unnoticed.
+/// A worker whose session has ended. Tasks with the policy `each_worker` still create child runs for this worker, so that a machine that is
+/// down does not drop out unnoticed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AbsentWorker {
-    /// Leader time of the last contact.
+    /// Time of the last contact with the worker, by the leader's clock.
     pub since: Timestamp,
     /// Its last session.
     pub session: Session,
 }
 
-/// A drained worker: it gets no new runs. The record survives the worker's sessions.
+/// A drained worker: it gets no new runs. This record is kept when the worker's session ends.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DrainedWorker {
     /// Worker name.
     pub worker: String,
-    /// Leader time of the drain.
+    /// Time at which the worker was drained, according to the leader's clock.
     pub since: Timestamp,
-    /// The operator.
+    /// Name of the operator who drained the worker.
     pub by: String,
     /// Note for operators.
     pub note: String,
 }
 
-/// What a worker must do with an attempt it holds when it reopens its session.
+/// Tells a worker that reopens its session what to do with an attempt that it still has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HeldAttemptAction {
     /// Continue: the attempt is current.
     Continue,
     /// Kill: the attempt is current but being cancelled.
     Kill,
-    /// Forget: the result is recorded.
+    /// Forget the attempt, because the cluster has recorded its result.
     Recorded,
-    /// Kill and forget: the attempt is no longer current.
+    /// Kill the attempt and forget it, because it is no longer the run's current attempt.
     Stale,
 }

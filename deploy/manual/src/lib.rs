@@ -1,4 +1,5 @@
-//! Short help, man pages and shell completions of the programs, from their command lines. `scripts/package.sh` packages the last two.
+//! Generates short help, man pages and shell completions from the programs' command-line definitions. `scripts/package.sh` packages the man
+//! pages and the completions.
 #![forbid(unsafe_code)]
 
 use clap::{Arg, Command};
@@ -7,17 +8,18 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// First argument that makes a program write its manual. It is no subcommand, because users do not need it.
+/// First argument that makes a program write its manual. It is not listed as a subcommand, because users do not need it.
 const WRITE_MANUAL_ARG: &str = "write-manual";
 
-/// Shells, with the folders where they look for completions of packages.
+/// The supported shells, each with the folder into which packages install completion scripts.
 const SHELLS: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions"),
     (Shell::Fish, "fish/vendor_completions.d"),
     (Shell::Zsh, "zsh/vendor-completions"),
 ];
 
-/// Returns a function for [`Command::mut_args`] that limits `-h` to the common arguments, given as id and one line. `--help` keeps all texts.
+/// Returns a function for [`Command::mut_args`] that makes `-h` show only the arguments in `common`. Each entry has an argument's id and a
+/// one-line help text. `--help` still shows all texts.
 pub fn short_help(common: &'static [(&str, &str)]) -> impl Fn(Arg) -> Arg {
     move |arg| {
         let Some(place) = common.iter().position(|(id, _)| arg.get_id() == id) else {

@@ -22,7 +22,7 @@ pub struct ListRuns {
     /// Only runs due at or after this time, or this long ago: 24h
     #[arg(long, value_name = "T")]
     since: Option<InstantOrAge>,
-    /// Only runs due before this time, or this long ago
+    /// Only runs due before this time; a duration means that long ago
     #[arg(long, value_name = "T")]
     until: Option<InstantOrAge>,
     /// Only runs of tasks with this label; may be repeated
@@ -31,12 +31,12 @@ pub struct ListRuns {
     /// Only runs for the workers of this queue
     #[arg(long, value_name = "Q")]
     queue: Option<String>,
-    /// Only the children of this run for each worker: 42:3
+    /// Only the per-worker child runs of this run: 42:3
     #[arg(long, value_name = "RUN")]
     parent: Option<String>,
 }
 
-/// A run's state. The aliases are words that people try.
+/// A run's state. The aliases are synonyms that users are likely to type.
 #[derive(ValueEnum, Deserialize, JsonSchema, Clone, Copy, Debug)]
 #[value(rename_all = "UPPER")]
 #[serde(rename_all = "lowercase")]
@@ -54,10 +54,10 @@ enum RunState {
 }
 
 impl ListRuns {
-    /// Returns the message for the first page.
+    /// Builds the protobuf request for the first page of the list.
     ///
     /// # Errors
-    /// A time or the parent is invalid.
+    /// Fails if `since`, `until` or `parent` is invalid.
     pub fn to_message(&self, scope: &RequestScope<'_>) -> Result<v1::ListRunsRequest, Rejection> {
         let parent = self.parent.as_deref().map(str::parse::<RunId>).transpose();
         let parent = parent.map_err(|error| Rejection::invalid("parent", error.to_string()))?;
@@ -79,7 +79,7 @@ impl ListRuns {
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
 pub struct ResolveLostRun {
-    /// How it ended; `retry` starts it again, whatever its outcome was
+    /// How the run ended; `retry` starts it again, whatever its outcome was
     #[arg(long = "as", value_name = "HOW")]
     #[serde(rename = "as")]
     outcome: LostRunOutcome,
@@ -94,7 +94,7 @@ enum LostRunOutcome {
 }
 
 impl ResolveLostRun {
-    /// Returns the outcome, as a message has it.
+    /// Returns the outcome as its protobuf enum value.
     pub fn resolution(&self) -> i32 {
         self.outcome as i32
     }

@@ -15,7 +15,8 @@ use serde::Deserialize;
 #[serde(default)]
 pub struct ListTasks {
     /// Only in this state; may be repeated
-    // The command line has more words for it: those of its column STATE.
+    // clap skips this field, because `schedcli` accepts more states than `TaskState` has. It accepts every value that can appear in the
+    // task list's STATE column.
     #[arg(skip)]
     state: Vec<TaskState>,
     /// Only tasks whose name begins with this text
@@ -30,7 +31,7 @@ pub struct ListTasks {
     /// Only paused tasks
     #[arg(skip)]
     paused: bool,
-    /// Only tasks that run next before this time
+    /// Only tasks whose next run is before this time
     #[arg(skip)]
     due_before: Option<Time>,
 }
@@ -47,7 +48,7 @@ enum TaskState {
 }
 
 impl ListTasks {
-    /// Returns the message for the first page.
+    /// Builds the protobuf request for the first page of the list.
     pub fn to_message(&self, scope: &RequestScope<'_>) -> Result<v1::ListTasksRequest, Rejection> {
         Ok(v1::ListTasksRequest {
             namespace: scope.namespace.map(str::to_owned),
@@ -62,7 +63,7 @@ impl ListTasks {
     }
 }
 
-/// A pause.
+/// Options for pausing a task.
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
 pub struct Pause {
@@ -75,7 +76,7 @@ pub struct Pause {
 }
 
 impl Pause {
-    /// Returns the message for a task.
+    /// Builds the protobuf request that pauses `task`.
     pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::PauseRequest, Rejection> {
         let note = self.note.clone().unwrap_or_default();
         validate::validate_text("note", &note)?;
@@ -88,7 +89,7 @@ impl Pause {
     }
 }
 
-/// The new start of a task.
+/// Options for moving a task to a new start time.
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
 pub struct MoveTask {
@@ -106,7 +107,8 @@ pub struct MoveTask {
 }
 
 impl MoveTask {
-    /// Returns the message for a task at any generation.
+    /// Builds the protobuf request that moves `task`. The request sets no `generation`, so it applies even if the task has changed in the
+    /// meantime.
     pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::MoveRequest, Rejection> {
         let start = match (Time::optional_unix_ms(&self.at, "at", scope)?, self.delay) {
             (Some(at), None) => Start::AtUnixMs(at),
@@ -123,7 +125,7 @@ impl MoveTask {
     }
 }
 
-/// A past range of time whose occurrences are to run.
+/// Options for a backfill, which runs the occurrences in a past time range.
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
 pub struct Backfill {
@@ -133,11 +135,11 @@ pub struct Backfill {
     /// End of the range, included; not later than now
     #[arg(long, value_name = "T")]
     to: Time,
-    /// Let all of them run at once, instead of one after the other
+    /// Run all occurrences at once, instead of one after the other
     #[arg(long)]
     #[serde(default)]
     at_once: bool,
-    /// Also run the occurrences that have finished or have an unfinished run
+    /// Also run occurrences that already have a finished run or a run that has not ended
     #[arg(long)]
     #[serde(default)]
     repeat: bool,
@@ -148,7 +150,7 @@ pub struct Backfill {
 }
 
 impl Backfill {
-    /// Returns the message for a task.
+    /// Builds the protobuf request that backfills `task`.
     pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::BackfillRequest, Rejection> {
         Ok(v1::BackfillRequest {
             request: None,
@@ -166,13 +168,13 @@ impl Backfill {
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
 pub struct ListOutcomes {
-    /// Only occurrences before this time, or this long ago: 30d
+    /// Only occurrences before this time, or older than an age such as 30d
     #[arg(long, value_name = "T")]
     before: Option<InstantOrAge>,
 }
 
 impl ListOutcomes {
-    /// Returns the message for a task.
+    /// Builds the protobuf request that lists the outcomes of `task`.
     pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::ListOutcomesRequest, Rejection> {
         Ok(v1::ListOutcomesRequest {
             task: scope.parse_task_ref(task),
@@ -188,7 +190,7 @@ pub struct DeleteHistory {
     /// Only history before this time, or this long ago: 30d
     #[arg(long, value_name = "T")]
     before: Option<InstantOrAge>,
-    /// Only runs that ended in this state, and no ledger lines; failed includes cancelled
+    /// Delete only runs that ended in this state, and keep ledger lines; failed includes cancelled
     #[arg(long, value_name = "S", ignore_case = true)]
     state: Option<EndState>,
 }
@@ -201,7 +203,7 @@ enum EndState {
 }
 
 impl DeleteHistory {
-    /// Returns the message for a task.
+    /// Builds the protobuf request that deletes the history of `task`.
     pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::DeleteHistoryRequest, Rejection> {
         Ok(v1::DeleteHistoryRequest {
             request: None,

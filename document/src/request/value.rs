@@ -1,4 +1,4 @@
-//! Values of requests. The title of a schema describes the accepted values in error messages.
+//! Types for the values in requests. Error messages use the `title` in a type's JSON schema to describe the accepted values.
 
 use super::RequestScope;
 use sched_core::Rejection;
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// An instant in RFC 3339. A command line also takes a local time.
+/// An instant in RFC 3339 format. The command line also accepts a local time.
 #[derive(Deserialize, JsonSchema, Clone, Debug)]
 #[schemars(title = "an instant, for example 2027-03-01T09:00:00Z", extend("format" = "date-time"))]
 pub struct Time(String);
@@ -17,7 +17,7 @@ impl Time {
     /// Returns milliseconds since 1970.
     ///
     /// # Errors
-    /// It is no instant, or a local time without a zone. The error names `field`.
+    /// Fails if the text is not a valid time, or if it is a local time and `scope` has no time zone. The error names `field`.
     pub fn unix_ms(&self, field: &str, scope: &RequestScope<'_>) -> Result<i64, Rejection> {
         let instant = crate::parse_instant(&self.0, scope.zone.as_ref());
         Ok(instant.map_err(|problem| Rejection::invalid(field, problem))?.as_millis())
@@ -26,7 +26,7 @@ impl Time {
     /// Like [`Self::unix_ms`], for a field that may be absent.
     ///
     /// # Errors
-    /// As for [`Self::unix_ms`].
+    /// Fails in the same cases as [`Self::unix_ms`].
     pub fn optional_unix_ms(
         time: &Option<Self>,
         field: &str,
@@ -42,13 +42,13 @@ impl From<String> for Time {
     }
 }
 
-/// An instant, or how long ago it was.
+/// A point in time, given as a timestamp or as a duration before now.
 #[derive(Deserialize, JsonSchema, Clone, Debug)]
 #[schemars(title = "an instant such as 2027-03-01T09:00:00Z, or how long ago: 24h")]
 pub struct InstantOrAge(String);
 
 impl InstantOrAge {
-    /// Returns the length of time, if it is one.
+    /// Returns the value as a duration, or `None` if it is not a duration.
     pub fn duration(&self) -> Option<Duration> {
         self.0.parse().ok()
     }
@@ -56,7 +56,7 @@ impl InstantOrAge {
     /// Returns milliseconds since 1970, for a field that may be absent.
     ///
     /// # Errors
-    /// As for [`Time::unix_ms`].
+    /// Fails in the same cases as [`Time::unix_ms`].
     pub fn optional_unix_ms(
         past: &Option<Self>,
         field: &str,
@@ -86,7 +86,7 @@ pub struct Duration {
 }
 
 impl Duration {
-    /// Returns milliseconds, to add them to an instant.
+    /// Returns the milliseconds as a signed number, for arithmetic with timestamps.
     pub fn signed_ms(self) -> i64 {
         i64::try_from(self.ms).unwrap_or(i64::MAX)
     }
@@ -113,14 +113,14 @@ impl TryFrom<String> for Duration {
 #[serde(try_from = "String")]
 #[schemars(title = "KEY=VALUE, for example gpu=yes", extend("pattern" = "^[^=]+="))]
 pub struct Label {
-    /// Its key, which is not empty.
+    /// The label's key, which is never empty.
     pub key: String,
     /// Its value.
     pub value: String,
 }
 
 impl Label {
-    /// Returns labels as a message has them.
+    /// Converts labels to the map that protobuf messages use.
     pub fn to_map(labels: &[Self]) -> BTreeMap<String, String> {
         labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
     }

@@ -1,19 +1,19 @@
-//! Replies to changes.
+//! Output for requests that change something.
 
 use sched_proto::show::State;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// A task of a document, after it was applied.
+/// The result of applying one task from a document.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
 pub struct AppliedTaskView {
     /// The task.
     #[serde(flatten)]
     pub task: v1::TaskReply,
-    /// `created`, `updated`, `unchanged` or `removed`; in a dry run with the prefix `would be`.
+    /// `created`, `updated`, `unchanged` or `removed`. In a dry run, a change has the prefix `would be`.
     pub result: String,
-    /// A warning about behaviour that its owner may not expect.
+    /// A warning about behaviour that the task's owner may not expect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
@@ -24,7 +24,7 @@ impl AppliedTaskView {
         Self { task, result: result.to_owned(), note: None }
     }
 
-    /// Shows the reply to `Apply`.
+    /// Builds the view from the reply to an `Apply` call.
     pub fn from_reply(reply: v1::ApplyReply, is_dry_run: bool) -> Self {
         let result = State(reply.result()).to_string();
         let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
@@ -39,7 +39,7 @@ impl AppliedTaskView {
         Self { task, result, note }
     }
 
-    /// Returns the note that names the occurrences which the next run of a task needs.
+    /// Returns a note that lists the upstream occurrences for which the task's next run will wait.
     pub fn needs_note(task: &v1::Task) -> Option<String> {
         task.next_needs.as_ref().map(|needs| format!("its next run needs {needs}"))
     }
@@ -57,7 +57,7 @@ pub struct SchedulerState {
 pub struct WorkerDrainView {
     /// Its name.
     pub worker: String,
-    /// Whether it gets no new runs.
+    /// Whether the worker is drained, so that it gets no new runs.
     pub drained: bool,
 }
 
@@ -75,14 +75,14 @@ pub struct ChangedSecretView {
     pub name: String,
     /// Its namespace.
     pub namespace: String,
-    /// Grows with each new value.
+    /// Version number, which increases each time the secret gets a new value.
     pub version: u64,
 }
 
 /// A new token. This is the only time that it is shown.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct NewToken {
-    /// Its number.
+    /// Id of the token.
     pub id: u64,
     /// Its name.
     pub name: String,
@@ -90,6 +90,6 @@ pub struct NewToken {
     pub role: String,
     /// The token itself, with its secret.
     pub token: String,
-    /// The command that its user types; absent for a program.
+    /// The command that a person types to use the token. Absent if the token is for a program.
     pub command: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! A task's ledger: its lines, and the outcomes of all its occurrences.
+//! Lists what happened to each occurrence of a task, by merging its runs, its ledger lines and its recorded outcomes.
 
 use sched_core::history::outcomes::Span;
 use sched_core::task::OccurrenceOutcome;
@@ -9,23 +9,23 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::cmp::Reverse;
 
-/// Reason of the occurrences that are listed without their runs or lines.
+/// The `reason` for an occurrence that is listed only with its outcome, without a run or a ledger line.
 const SUMMARY: &str = "only the outcome is listed";
 
-/// Outcome of an occurrence, or of several consecutive ones.
+/// Outcome of one occurrence, or of several consecutive occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct OccurrenceView {
-    /// When it was due; the first of several. For a line about another event, the time of that event.
+    /// Due time of the first occurrence in this entry. If the entry is about another kind of event, the time of that event.
     pub scheduled_at: Instant,
-    /// When the last of several was due.
+    /// Due time of the last occurrence, if the entry covers several.
     pub last: Option<Instant>,
     /// Number of occurrences.
     pub count: u64,
-    /// With a run: `ran`, `running`, `waiting`, `lost`, `expired`, `not_run`. Without one: `missed`, `skipped`, `expired`. About no
-    /// occurrence: `stale_report`, `resolved` and `drain_failed`. If only the outcome is kept: `finished`, `failed`, `cancelled`, `missed`,
-    /// `skipped`.
+    /// Says what happened. An occurrence with a run has `ran`, `running`, `waiting`, `lost`, `expired` or `not_run`. An occurrence without
+    /// a run has `missed`, `skipped` or `expired`. Other events have `stale_report`, `resolved` or `drain_failed`. If only the outcome is
+    /// still stored, the value is `finished`, `failed`, `cancelled`, `missed` or `skipped`.
     pub fact: String,
-    /// Time from when it was due to its first assignment.
+    /// Delay from the due time until the run was first assigned to a worker.
     pub late_ms: Option<i64>,
     /// Its run.
     pub run: Option<v1::RunId>,
@@ -36,7 +36,7 @@ pub struct OccurrenceView {
 }
 
 /// Returns the occurrences before an instant, the newest first. `outcomes` fill in for runs and ledger lines that were deleted. The caller
-/// must read `outcomes` first, or a new run could be mistaken for a deleted one.
+/// must fetch `outcomes` before `runs` and `lines`. Otherwise a new run could appear only in `outcomes`, and would look deleted.
 pub fn list_occurrences_newest_first(
     runs: Vec<v1::Run>,
     lines: Vec<v1::LedgerLine>,
@@ -67,7 +67,7 @@ pub fn list_occurrences_newest_first(
     list
 }
 
-/// Returns the parts of a span that no run or line shows. `listed` is ascending.
+/// Returns the parts of `span` that are not covered by a run or ledger line in `listed`. `listed` must be sorted by time, oldest first.
 fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceView]) -> Vec<Span> {
     let is_its_outcome = |outcome: &OccurrenceOutcome| to_wire::occurrence_outcome(*outcome) == span.outcome();
     let mut rest = OccurrenceOutcome::ALL.into_iter().find(is_its_outcome).map(|outcome| Span {
@@ -82,7 +82,8 @@ fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceVi
         let Some(open) = rest.filter(|open| first <= open.last && last >= open.first) else {
             continue;
         };
-        // A ledger line covers the span only if their outcomes agree: a backfill may have run a missed occurrence since.
+        // A ledger line covers the span only if both have the same outcome. They can differ if a backfill later ran an occurrence that the
+        // line records as missed.
         let is_shown = match view.run {
             Some(_) => !is_range,
             None => view.fact.replace("expired", "missed") == open.outcome.as_str(),
@@ -111,7 +112,7 @@ fn occurrence_from_span(span: Span) -> OccurrenceView {
 }
 
 fn occurrence_from_run(run: v1::Run) -> OccurrenceView {
-    // A parent has no attempts of its own.
+    // A parent run has no attempts of its own, so it counts as `ran` unless all its child runs were skipped.
     let has_run_children = run.children.as_ref().is_some_and(|all| all.skipped < all.total);
     let fact = match run.state() {
         v1::RunState::Pending => "waiting",

@@ -1,4 +1,4 @@
-//! Definitions that a task has had.
+//! Output for a task's revisions: its current and earlier definitions.
 
 use crate::{Document, Field, fields};
 use sched_core::Timestamp;
@@ -14,11 +14,11 @@ pub struct RevisionView {
     /// The revision.
     #[serde(flatten)]
     pub revision: v1::Revision,
-    /// Absent for a form that this release does not know.
+    /// The definition as a task document. Absent if this release cannot decode the definition.
     pub document: Option<Document>,
 }
 
-/// A field in which two definitions differ, with its items in each.
+/// A field that differs between two definitions, with its old and new values.
 #[derive(Serialize, Debug)]
 pub struct FieldDifference {
     /// Its name.
@@ -29,7 +29,7 @@ pub struct FieldDifference {
     pub to: Vec<String>,
 }
 
-/// Returns the definition of a revision, unless it has a form that this release does not know.
+/// Decodes the task definition in a revision. Returns `None` if the definition uses a form that this release does not know.
 pub fn decode_revision_spec(revision: &v1::Revision) -> Option<TaskSpec> {
     from_wire::task_spec(revision.spec.clone()?, Timestamp::from_millis(revision.at_unix_ms)).ok()
 }

@@ -1,4 +1,4 @@
-//! A task with its document.
+//! The detailed view of a task, which includes the task's document.
 
 use crate::Document;
 use sched_proto::show::{decode_task_spec, params_by_key};
@@ -13,16 +13,16 @@ pub struct TaskDetails {
     /// The task.
     #[serde(flatten)]
     pub task: v1::Task,
-    /// As a document, to be edited and enqueued again.
+    /// The task as a document that can be edited and enqueued again.
     pub document: Option<Document>,
-    /// The policies that it does not state, as it got them from the cluster when it was accepted.
+    /// Values for the policies that the task does not set. They were copied from the cluster's defaults when the task was accepted.
     pub policy_defaults: BTreeMap<String, String>,
-    /// Newest first.
+    /// The task's ledger lines, newest first.
     pub ledger: Vec<v1::LedgerLine>,
 }
 
 impl TaskDetails {
-    /// Adds the document to a reply.
+    /// Builds the details from a `GetTask` reply, and adds the task as a document.
     pub fn new(reply: v1::GetTaskReply) -> Self {
         let task = reply.task.unwrap_or_default();
         Self {

@@ -1,4 +1,4 @@
-//! From the times of events to a calendar that the cluster stores.
+//! Converts the times of calendar events into the calendar format that the cluster stores.
 
 use super::event::SkippedEntry;
 use super::times::{DAY_MS, epoch_day};
@@ -10,19 +10,19 @@ use sched_core::schedule::{Interval, Zones, day_bounds};
 /// Maximum number of consecutive days stored one by one. Longer ranges are stored as a single interval.
 const CONSECUTIVE_DAYS_MAX: i32 = 100;
 
-/// Effect of events.
+/// Decides whether events close or open a calendar. Tasks do not run while their calendar is closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EventEffect {
-    /// They close their time: holidays.
+    /// The calendar is closed during the events, as for holidays.
     Close,
-    /// They open their time, and all other time is closed: maintenance windows, on-call shifts.
+    /// The calendar is open only during the events, as for maintenance windows or on-call shifts.
     Open,
 }
 
 /// The times of a file's events.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Events {
-    /// Zone of the days, an IANA name.
+    /// IANA name of the time zone for all-day events.
     pub zone: String,
     /// Whether days or local times are in UTC because neither the caller nor the file names a zone.
     pub assumes_utc: bool,
@@ -38,11 +38,12 @@ pub struct Events {
 }
 
 impl Events {
-    /// Returns the calendar, without a description. The times in `open` are open, whatever the events say.
+    /// Builds a calendar from the events, and leaves its description empty. The calendar is always open during the intervals in `open`,
+    /// regardless of the events.
     ///
     /// # Errors
     ///
-    /// When the zone is unknown, or more is closed than a calendar can hold.
+    /// Fails if the time zone is unknown, or if there are more closed days and intervals than a calendar can hold.
     pub fn to_calendar(
         &self,
         effect: EventEffect,
@@ -50,7 +51,8 @@ impl Events {
         zones: &dyn Zones,
     ) -> Result<CalendarSpec, String> {
         let bounds = |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
-        // Days are stored as intervals if the events open time, if the range is long, or if an interval of `open` overlaps them.
+        // A range of days is stored as an interval if `effect` is `Open` or the range is long. A single day is stored as an interval if it
+        // overlaps an interval in `open`.
         let (mut days, mut edges) = (Vec::new(), Vec::new());
         for (first, end) in self.day_ranges() {
             if effect == EventEffect::Open || end - first > CONSECUTIVE_DAYS_MAX {
@@ -122,19 +124,20 @@ impl Events {
     }
 }
 
-/// Sorts intervals and joins those that touch, like a stored calendar.
+/// Sorts intervals and merges overlapping or adjacent intervals, in the same way as a stored calendar does.
 fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
     CalendarSpec::new(String::new(), String::new(), Vec::new(), intervals).intervals
 }
 
-/// Returns the parts of closed times that are not open. Both are sorted and joined.
+/// Returns the intervals in `closed` minus the intervals in `open`. Both lists must already be sorted and merged.
 fn subtract_intervals(closed: &[Interval], open: &[Interval]) -> Vec<Interval> {
     let mut left = Vec::new();
     for interval in closed {
         let mut from = interval.from;
         let next = open.partition_point(|gap| gap.to <= interval.from);
         for gap in open[next..].iter().take_while(|gap| gap.from < interval.to) {
-            // Empty if the gap begins earlier. Empty intervals are dropped with the next sorting.
+            // This interval is empty if `gap` begins before `from`. That is harmless, because `CalendarSpec::new` drops empty intervals
+            // later.
             left.push(Interval { from, to: gap.from });
             from = gap.to;
         }

@@ -21,7 +21,7 @@ pub struct Options<'a> {
     pub zone: Option<&'a str>,
     /// Events that end before this instant are dropped.
     pub from: Timestamp,
-    /// Recurring events are expanded up to here.
+    /// Recurring events are expanded into occurrences up to this time.
     pub until: Timestamp,
     /// Keeps only events whose summary, categories or description contain one of these strings. If empty, keeps all.
     pub only: &'a [String],
@@ -38,7 +38,7 @@ pub struct SkippedEntry {
     pub line: usize,
     /// Summary of the event, shortened if it is long.
     pub summary: String,
-    /// What is wrong, and what would be accepted.
+    /// Message that says what is wrong and what would be accepted.
     pub reason: String,
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Event {
     pub(super) start: Option<Line>,
     pub(super) end: Option<Line>,
     pub(super) duration: Option<Line>,
-    /// The time of a series that this event replaces: RECURRENCE-ID.
+    /// The RECURRENCE-ID line. It identifies the occurrence of a recurring event that this event replaces.
     pub(super) instance: Option<Line>,
     pub(super) rules: Vec<Line>,
     pub(super) dates: Vec<Line>,
@@ -127,14 +127,15 @@ impl Event {
         }
     }
 
-    /// Returns its RECURRENCE-ID if it also replaces all later times of the series.
+    /// Returns the RECURRENCE-ID line if it has `RANGE=THISANDFUTURE`, which means that the event also replaces all later occurrences of
+    /// the series.
     pub(super) fn future_range(&self) -> Option<&Line> {
         let is_future = |range: &str| range.eq_ignore_ascii_case("THISANDFUTURE");
         let line = self.instance.as_ref()?;
         line.parameter("RANGE").is_some_and(is_future).then_some(line)
     }
 
-    /// Decides whether the event counts.
+    /// Sets `counts` to true if the event is not cancelled and passes the filters `only` and `except`.
     fn apply_filters(&mut self, options: &Options<'_>) {
         let has = |texts: &[String]| texts.iter().any(|text| self.text.contains(&text.to_lowercase()));
         self.counts = !self.cancelled && (options.only.is_empty() || has(options.only)) && !has(options.except);
@@ -153,21 +154,20 @@ impl Event {
 pub(super) struct File {
     pub(super) events: Vec<Event>,
     pub(super) definitions: BTreeMap<String, ZoneDefinition>,
-    /// The zone that the file names for all of it (X-WR-TIMEZONE).
+    /// Default time zone for the whole file, from X-WR-TIMEZONE.
     pub(super) zone: Option<String>,
     pub(super) left_out: Vec<SkippedEntry>,
-    /// The VEVENT that is being read. The next two fields hold the current VTIMEZONE and its current part.
+    /// The VEVENT that is being read. The next two fields hold the current VTIMEZONE and its current STANDARD or DAYLIGHT section.
     event: Option<Event>,
     definition: (String, ZoneDefinition),
     observance: Observance,
 }
 
 impl File {
-    /// Reads a file.
+    /// Parses an iCalendar file.
     ///
     /// # Errors
-    ///
-    /// When it is not a calendar, incomplete or too large. Everything else concerns single events.
+    /// Fails if the file is not a calendar, is incomplete, or is too large. Any other problem affects only the event in which it occurs.
     pub(super) fn read(bytes: &[u8], options: &Options<'_>) -> Result<Self, Problem> {
         let bytes = decode_text_with_bom(bytes);
         let mut file = Self::default();
@@ -279,7 +279,7 @@ impl File {
         }
     }
 
-    /// Some files contain several versions of an event. The newest counts.
+    /// Keeps only the newest version of each event, because some files contain several versions.
     fn drop_replaced_versions(&mut self) {
         let mut newest: BTreeMap<(String, String), i64> = BTreeMap::new();
         for event in self.events.iter().filter(|event| !event.uid.is_empty()) {

@@ -1,4 +1,4 @@
-//! Content lines: unfolded, decoded, and split into name, parameters and value.
+//! Parses the content lines of an iCalendar file. Joins folded lines, decodes them, and splits each line into name, parameters and value.
 
 use jiff::civil::{Date, DateTime, Time};
 use sched_core::text::truncate_for_message;
@@ -8,10 +8,11 @@ use std::fmt;
 /// Properties that contain times.
 const TIME_PROPERTIES: [&str; 8] =
     ["DTEND", "DTSTART", "DURATION", "EXDATE", "EXRULE", "RDATE", "RECURRENCE-ID", "RRULE"];
-/// Maximum number of parameters in a line; real lines have up to ten. They are searched for each item of a list, so without a limit one
-/// line could take hours.
+/// Maximum number of parameters in a line. Real lines have up to ten. The parameters are scanned once for every item in the line's value,
+/// so without a limit, parsing one line could take hours.
 const PARAMETERS_MAX: usize = 32;
-/// Maximum length of a date or time, including spaces. A value may be parsed once for each event, so it must be short.
+/// Maximum length of a date or time, including spaces. The limit bounds the work, because the same value may be parsed again for every
+/// event.
 const DATE_TIME_BYTES_MAX: usize = 32;
 
 /// A problem in a file, with its location.
@@ -28,7 +29,7 @@ impl Problem {
     }
 }
 
-/// How a moment is written.
+/// The form in which a file gives a date or time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DateOrTimeKind {
     /// A date.
@@ -39,7 +40,7 @@ pub(super) enum DateOrTimeKind {
     Utc,
 }
 
-/// A date or a time, as written. A date is its midnight.
+/// A date or a time as the file gives it. A date is stored as midnight at the start of that day.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DateOrTime {
     pub(super) local: DateTime,
@@ -49,7 +50,7 @@ pub(super) struct DateOrTime {
 /// One content line.
 #[derive(Clone, Debug)]
 pub(super) struct Line {
-    /// Where it begins in the file, from 1.
+    /// Line number at which the content line begins in the file, counted from 1.
     pub(super) number: usize,
     /// Name of the property, in upper case.
     pub(super) name: String,
@@ -82,7 +83,8 @@ impl Line {
             rest = after;
         }
         let mut value = rest.strip_prefix(':')?;
-        // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris". A time itself has no colon.
+        // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris", so the line was split too early. A time never
+        // contains a colon, so move the text before the last colon back into the parameter.
         if let (Some((_, last)), Some((more, time))) = (parameters.last_mut(), value.rsplit_once(':'))
             && TIME_PROPERTIES.contains(&name.as_str())
         {
@@ -93,7 +95,7 @@ impl Line {
         Some(Self { number, name, parameters, value: value.trim().to_owned() })
     }
 
-    /// Returns a problem in this line.
+    /// Creates a `Problem` with this line's number and property name.
     pub(super) fn problem_at_line(&self, what: impl fmt::Display) -> Problem {
         Problem::new(self.number, format!("{} {what}", self.name))
     }
@@ -103,7 +105,7 @@ impl Line {
         self.parameters.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
-    /// Returns the items of a list.
+    /// Returns the comma-separated items of the line's value.
     pub(super) fn items(&self) -> impl Iterator<Item = &str> {
         self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
     }
@@ -124,7 +126,7 @@ impl Line {
         text
     }
 
-    /// Reads a date or a time of this line. Dates are recognized with and without `VALUE=DATE`.
+    /// Parses a date or a time that appears in this line. Dates are recognized with and without `VALUE=DATE`.
     pub(super) fn parse_date_or_time(&self, text: &str) -> Result<DateOrTime, Problem> {
         let bad = || {
             let shown = truncate_for_message(text);
@@ -152,16 +154,16 @@ impl Line {
     }
 }
 
-/// Whether a line that could not be split is a property with a time.
+/// Whether a malformed line starts with the name of a time property, such as DTSTART.
 pub(super) fn is_time_property(bytes: &[u8]) -> bool {
     TIME_PROPERTIES
         .iter()
         .any(|name| bytes.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes())))
 }
 
-/// Returns the unfolded lines of a file with their numbers, without empty ones.
+/// Joins folded (continued) lines, and returns each non-empty line with its line number.
 ///
-/// They are bytes, because some programs fold a line within a character.
+/// It works on bytes, because some programs fold a line in the middle of a multi-byte character.
 pub(super) fn unfold_lines(bytes: &[u8]) -> impl Iterator<Item = (usize, Cow<'_, [u8]>)> {
     let newline = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
     let mut raw = bytes
@@ -205,7 +207,7 @@ fn parse_date(text: &str) -> Option<Date> {
     if text.len() != 8 {
         return None;
     }
-    // Instants begin with the year 1.
+    // Reject the year 0, because timestamps start at the year 1.
     let year: i16 = parse_digits(text, 0, 4).filter(|year| *year > 0)?;
     Date::new(year, parse_digits(text, 4, 6)?, parse_digits(text, 6, 8)?).ok()
 }
@@ -214,7 +216,7 @@ fn parse_time(text: &str) -> Option<Time> {
     if text.len() != 6 {
         return None;
     }
-    // A leap second counts as the second before it.
+    // Treat a leap second (60) as second 59.
     let second = match parse_digits::<i8>(text, 4, 6)? {
         60 => 59,
         second => second,

@@ -1,4 +1,4 @@
-//! When a series occurs, within limits: a small file can describe billions of times.
+//! Expands a recurring event into its occurrences. The work is limited, because a small file can describe billions of occurrences.
 
 use super::line::{DateOrTime, DateOrTimeKind, Line, Problem};
 use crate::clock::from_jiff;
@@ -13,14 +13,16 @@ use std::cell::Cell;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 
-/// Maximum number of occurrences in a file. It is far above the limit of a calendar, because overlapping occurrences merge.
+/// Maximum number of occurrences in a file. It is far above the number of entries that a calendar can hold, because overlapping occurrences
+/// are merged into one entry.
 pub(super) const EVENT_OCCURRENCES_MAX: usize = 100_000;
-/// Steps charged for compiling a rule.
+/// Number of steps taken from the file's `StepBudget` for compiling one recurrence rule.
 const STEPS_CHARGED_PER_RULE: u64 = 1_000;
-/// Steps charged for a rule whose search found nothing: the limit of one search.
+/// Number of steps taken from the file's `StepBudget` if the search for a rule's occurrences finds nothing. It equals the step limit of one
+/// search.
 const FAILED_SEARCH_STEPS: u64 = 100_000;
 
-/// Why something is not read.
+/// An error while reading a calendar file. It affects either one event or the whole file.
 #[derive(Clone, Debug)]
 pub(super) enum Failure {
     /// The event is left out.
@@ -39,7 +41,7 @@ impl From<Problem> for Failure {
 #[derive(Clone, Debug)]
 pub(super) struct Series {
     pub(super) first: Timestamp,
-    /// UTC for events of whole days. Their times are midnights in UTC, which stand for days.
+    /// The time zone in which the event repeats. All-day events use UTC, and represent each day by its midnight in UTC.
     pub(super) clock: TimeZone,
     pub(super) is_day: bool,
 }
@@ -60,21 +62,22 @@ impl Series {
     }
 }
 
-/// Converts a local time to an instant as in RFC 5545: a skipped time moves forward by the length of the gap, and a repeated time means its
-/// first pass.
+/// Converts a local time to an instant as in RFC 5545: a time that a clock change skips moves forward by the length of the gap. For a time
+/// that occurs twice, the earlier instant is used.
 pub(super) fn local_to_instant(local: DateTime, zone: &TimeZone) -> Option<Timestamp> {
     zone.to_timestamp(local).ok().map(from_jiff)
 }
 
-/// Converts an instant to jiff's type, whose last year ends some hours earlier.
+/// Converts an instant to a jiff timestamp. jiff's range ends slightly earlier than ours, so a later instant becomes jiff's maximum.
 pub(super) fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(at.as_millis()).unwrap_or(jiff::Timestamp::MAX)
 }
 
-/// Reads an instant of a line: RDATE, UNTIL.
+/// A function that parses a date or time in a line, such as an RDATE or UNTIL value.
 pub(super) type InstantParser<'a> = dyn Fn(&Line, &str) -> Result<Timestamp, Failure> + 'a;
 
-/// A recurrence rule. COUNT and UNTIL are kept separately, because files combine them in ways that a schedule rejects.
+/// A recurrence rule. COUNT and UNTIL are stored apart from the other parts, because files combine them in ways that our schedule parser
+/// would reject.
 struct Rule {
     parts: Vec<String>,
     count: Option<u64>,
@@ -113,7 +116,7 @@ impl Zones for FixedZoneLookup {
     }
 }
 
-/// The remaining steps for all recurrence rules of a file.
+/// The number of search steps that the recurrence rules of a file may still use in total.
 pub(super) struct StepBudget(Cell<u64>);
 
 impl StepBudget {
@@ -121,11 +124,10 @@ impl StepBudget {
         Self(Cell::new(steps))
     }
 
-    /// Takes steps.
+    /// Subtracts `steps` from the budget.
     ///
     /// # Errors
-    ///
-    /// Rejects the file when none are left.
+    /// Rejects the whole file if too few steps are left.
     pub(super) fn spend(&self, line: &Line, steps: u64) -> Result<(), Failure> {
         let what =
             "and the recurring events before it take too long to evaluate; split the file into several calendars";
@@ -133,8 +135,8 @@ impl StepBudget {
         Ok(())
     }
 
-    /// Returns when a series occurs, in any order: its first time, the times of its rules in `from..=until`, and its dates, except
-    /// for periods.
+    /// Returns the start times of a recurring event, in no particular order. The result has the first occurrence, the times that `rules`
+    /// produce in `from..=until`, and the RDATE values in `dates`. RDATE values that are periods (`START/END`) are left out.
     pub(super) fn expand_series(
         &self,
         series: &Series,
@@ -195,9 +197,10 @@ impl StepBudget {
         let calendars = Calendars::default();
         let mut occurrences = Occurrences::new(&recurrence, &calendars);
         occurrences.set_end(until.min(rule.until));
-        // Compiling searched for the first occurrence without counting steps. Repeat that search to charge them.
+        // Repeat the search for the first occurrence, so that its steps are charged to the budget. `Recurrence::compile` did the same
+        // search without counting steps.
         occurrences.next_after(series.first.plus_millis(-1));
-        // COUNT includes the times that are over.
+        // If the rule has a COUNT, start at the first occurrence, because past occurrences count towards it.
         let begin = match rule.count {
             Some(_) => series.first,
             None => series.first.max(from),
@@ -237,8 +240,8 @@ pub(super) fn too_many_times_error(line: &Line) -> Failure {
     )))
 }
 
-/// Returns the day of a midnight in UTC, counted from 1970-01-01.
+/// Returns the UTC day that contains `at`, in days since 1970-01-01.
 pub(super) fn epoch_day(at: Timestamp) -> i32 {
-    // Instants are within the years 1 to 9999.
+    // The day number always fits in an `i32`, because timestamps lie in the years 1 to 9999.
     i32::try_from(at.as_millis().div_euclid(DAY_MS)).unwrap_or(i32::MAX)
 }

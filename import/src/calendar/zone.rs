@@ -1,4 +1,5 @@
-//! Time zones by the names that files use: IANA names, also behind a prefix, Windows names, and definitions in the file.
+//! Resolves the time zone names in iCalendar files. A name can be an IANA name with an optional vendor prefix, a Windows name, or a name
+//! that the file defines in a VTIMEZONE.
 
 use super::line::{DateOrTimeKind, Line, Problem};
 use super::times::{Failure, Series, StepBudget, local_to_instant};
@@ -10,21 +11,22 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use windows_timezones::WindowsTimezone;
 
-/// Longest name of a zone, in bytes: twice the longest that Windows has.
+/// Maximum length of a time zone name, in bytes. It is twice the length of the longest Windows zone name.
 const NAME_BYTES_MAX: usize = 255;
 /// The recurring clock changes of a VTIMEZONE are computed from this instant on.
 const EXPANSION_START: Timestamp = Timestamp::EPOCH;
-/// Time after the calendar's end up to which definitions are expanded, because single events can be later: 30 years.
+/// The clock changes of a VTIMEZONE are computed for 30 years beyond the calendar's end, because non-recurring events can lie after that
+/// end.
 const EXPANSION_MARGIN_MS: i64 = 30 * 366 * 86_400_000;
 /// Clock changes that are closer together than this are merged.
 const CHANGE_SPACING_MIN_S: i64 = 86_400;
-/// Abbreviation of the local time of a definition, in the TZif format.
+/// Placeholder zone abbreviation for the TZif data that is generated from a VTIMEZONE.
 const ABBREVIATION: &[u8] = b"LCL\0";
 
-/// A zone that a file names.
+/// A time zone that an iCalendar file refers to.
 #[derive(Clone, Debug)]
 pub(super) struct Zone {
-    /// Its IANA name; none if only the file defines it.
+    /// IANA name of the zone. It is `None` if the zone is defined only in the file.
     pub(super) name: Option<String>,
     pub(super) rules: TimeZone,
 }
@@ -38,7 +40,7 @@ pub(super) struct ZoneDefinition {
     pub(super) observances: Vec<Observance>,
 }
 
-/// A STANDARD or DAYLIGHT of a definition: when the clock changes, and by how much.
+/// A STANDARD or DAYLIGHT component of a VTIMEZONE. It says when the clock changes, and by how much.
 #[derive(Debug, Default)]
 pub(super) struct Observance {
     start: Option<Line>,
@@ -81,11 +83,10 @@ pub(super) struct ZoneResolver<'a> {
 }
 
 impl ZoneResolver<'_> {
-    /// Returns the zone of a name, if there is one.
+    /// Looks up a time zone by its name. Returns `None` if the name is unknown.
     ///
     /// # Errors
-    ///
-    /// When the file defines the name, but not in a way that can be read.
+    /// Fails if the file defines the zone, but the definition cannot be read.
     pub(super) fn find(&self, name: &str) -> Result<Option<Zone>, Failure> {
         if name.len() > NAME_BYTES_MAX {
             return Ok(None);
@@ -94,7 +95,8 @@ impl ZoneResolver<'_> {
     }
 
     fn look_up(&self, name: &str) -> Result<Option<Zone>, Failure> {
-        // Some programs put their own name before that of the zone: "/mozilla.org/20070129_1/Asia/Tokyo".
+        // Also try the text after each slash, because some programs put a prefix before the zone name:
+        // "/mozilla.org/20070129_1/Asia/Tokyo".
         let suffixes = name.match_indices('/').map(|(at, _)| &name[at + 1..]);
         if let Some(zone) = std::iter::once(name).chain(suffixes).find_map(|name| self.find_standard_zone(name)) {
             return Ok(Some(zone));
@@ -122,7 +124,7 @@ impl ZoneResolver<'_> {
 }
 
 impl ZoneDefinition {
-    /// Computes the changes of the clock, as far as events can need them.
+    /// Builds a time zone from this definition. Clock changes are computed up to `EXPANSION_MARGIN_MS` after `until`.
     fn compile(&self, name: &str, work: &StepBudget, until: Timestamp) -> Result<TimeZone, Failure> {
         let incomplete = || {
             let name = truncate_for_message(name);
@@ -185,11 +187,11 @@ fn parse_offset(line: &Line) -> Result<Offset, Problem> {
     })
 }
 
-/// Builds a zone from its clock changes, which ascend, by way of the TZif format. Returns `None` without changes, and when they have more
-/// offsets than that format can hold.
+/// Builds a time zone from clock changes, which must be sorted by time. It encodes the changes in the TZif format, which jiff then parses.
+/// Returns `None` if there are no changes, or if they have more distinct offsets than TZif can hold.
 fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     let last = changes.last()?.after.seconds();
-    // The first offset is that before all changes.
+    // In TZif, the first offset applies before the first clock change.
     let mut offsets = vec![changes.first()?.before];
     let mut kinds = Vec::with_capacity(changes.len());
     for change in changes {
@@ -200,7 +202,7 @@ fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
         }
         kinds.push(u8::try_from(kind).ok()?);
     }
-    // The part for readers of 32-bit times is empty, but must be there.
+    // TZif requires a legacy block with 32-bit times, so write a block without any clock changes.
     let mut data = tzif_header(0, 1)?;
     data.extend([0_u8; 6]);
     data.extend(ABBREVIATION);
@@ -209,18 +211,19 @@ fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     data.extend(kinds);
     for offset in offsets {
         data.extend(offset.seconds().to_be_bytes());
-        // The DST flag, which does not matter here, and the index of the abbreviation.
+        // Write two more TZif fields: the DST flag, which does not matter here, and the index of the zone's abbreviation.
         data.extend([0_u8, 0]);
     }
     data.extend(ABBREVIATION);
-    // The time after the last change, as a POSIX zone, which counts offsets to the west. Without it, jiff repeats the last change forever.
+    // Append the TZif footer, a POSIX TZ string with the offset that applies after the last change. Without the footer, jiff repeats the
+    // last change forever. The sign is inverted, because POSIX counts offsets westwards.
     let (sign, size) = (if last > 0 { '-' } else { '+' }, last.abs());
     let rest = format!("\nLCL{sign}{}:{:02}:{:02}\n", size / 3600, size / 60 % 60, size % 60);
     data.extend(rest.as_bytes());
     TimeZone::tzif("file", &data).ok()
 }
 
-/// Returns the header of a block with these numbers of changes and offsets.
+/// Returns the header for a TZif data block that holds the given numbers of clock changes and offsets.
 fn tzif_header(changes: usize, offsets: usize) -> Option<Vec<u8>> {
     let mut header = b"TZif2".to_vec();
     header.resize(20, 0);

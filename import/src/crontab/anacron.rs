@@ -24,7 +24,7 @@ pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<J
         }
         match line.split_once('=') {
             _ if line.is_empty() || line.starts_with('#') => {}
-            // Blanks and quotes are part of the value.
+            // Do not trim or unquote the value, because anacron treats spaces and quotes as part of it.
             Some((name, value)) if !name.trim().contains(char::is_whitespace) => {
                 variables.insert(name.trim().to_owned(), value.to_owned());
             }
@@ -40,7 +40,7 @@ fn convert_line(source: String, line: &str, user: &str, variables: &Variables, c
     let [period, delay, name] = [(); 3].map(|()| words.next().unwrap_or_default());
     let mut draft = JobDraft {
         source,
-        // A user must not replace the task of root.
+        // Add the user's name, so that an ordinary user's job cannot replace a task that belongs to root.
         name: match user {
             "root" => format!("anacrontab-{name}"),
             _ => format!("anacrontab-{name}~{user}"),

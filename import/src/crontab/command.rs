@@ -5,10 +5,11 @@ use crate::shell;
 use sched_proto::action::CommandAction;
 use std::collections::BTreeMap;
 
-/// Variables that change the mail of a cron.
+/// Variables that affect the mails that cron sends.
 const MAIL_VARIABLES: [&str; 4] = ["MAILFROM", "MAILSUBJECT", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"];
 
-/// Parts of a command whose effect depends on other schedulers of the machine.
+/// Substrings to look for in a command, each with a warning to report. A match shows that the command depends on another scheduler on the
+/// machine.
 const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
     (
         &["/run/systemd/system"],
@@ -64,7 +65,7 @@ pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: 
     }
 }
 
-/// Splits off the first words.
+/// Splits `text` into its first `words` words and the rest.
 pub(super) fn split_words(text: &str, words: usize) -> (&str, &str) {
     let mut rest = text;
     for _ in 0..words {

@@ -1,4 +1,4 @@
-//! cron-parser, cron, croner and node-cron.
+//! Cron dialects of the JavaScript libraries cron-parser, cron, croner and node-cron.
 
 use crate::clock::{self, next_backward_clock_change};
 use crate::error::TranslationError;
@@ -18,18 +18,19 @@ struct LibraryRules {
     workdays: bool,
     /// Whether a list may name a value twice.
     repeats: bool,
-    /// Whether a step may be larger than the field.
+    /// Whether a step may be larger than the field's range of values.
     large_steps: bool,
 }
 
-/// Accepts every form. Each library states where it differs.
+/// Rules that accept every syntax form. The rules for each library start from this value and override single fields.
 const LENIENT: LibraryRules =
     LibraryRules { forms: NATIVE_SYNTAX, last: true, workdays: true, repeats: true, large_steps: true };
 const SYNTAX_REJECTING_STEP_WITHOUT_END: SyntaxRules =
     SyntaxRules { start: StepWithoutEndRule::Rejected, ..NATIVE_SYNTAX };
 
 impl LibraryRules {
-    /// Reads five fields, or six with the second first. Returns the strings of the day fields too.
+    /// Parses five fields, or six fields that start with the seconds. Also returns the original text of the day-of-month and weekday
+    /// fields.
     fn read(&self, text: &str) -> Result<(Fields, String, String), TranslationError> {
         let text = expand_cron_macro(text);
         let with_second = match text.split_ascii_whitespace().count() {
@@ -63,7 +64,7 @@ impl LibraryRules {
         Ok(field)
     }
 
-    /// Reads a day that is not a fixed number.
+    /// Parses a special day such as `L`, `15W` or `1#2`. Returns `None` for any other item.
     fn parse_special_day(&self, unit: &FieldSpec, item: &str) -> Result<Option<String>, TranslationError> {
         let upper = item.to_ascii_uppercase();
         let number = |text: &str| Ok(unit.parse_number(text)? % if *unit == MONTH_DAY { 32 } else { 7 });
@@ -85,7 +86,7 @@ impl LibraryRules {
     }
 }
 
-/// Reads an expression of cron-parser.
+/// Translates an expression that was written for the JavaScript library cron-parser.
 pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, TranslationError> {
     let library = LibraryRules { workdays: false, repeats: false, ..LENIENT };
     let (mut fields, day, weekday) = library.read(text)?;
@@ -98,13 +99,14 @@ pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, Translati
     fields.to_translation((SkippedTimePolicy::Later, fold))
 }
 
-/// Reads an expression of the package `cron`.
+/// Translates an expression for the npm package `cron`.
 pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let library = LibraryRules { last: false, workdays: false, ..LENIENT };
     let (mut fields, ..) = library.read(text)?;
     fields.both =
         fields.days.numbers == MONTH_DAY.wildcard_bits() || fields.weekdays.numbers == WEEKDAY.wildcard_bits();
-    // A repeated time runs again only if the job also runs in the hour after it, which can be on the next day.
+    // When the clock is set back, some local times occur twice. This library runs the job both times only if the job is also scheduled in
+    // the following hour. That hour can be on the next day.
     let again = context.zones.zone(context.zone).is_some_and(|zone| {
         next_backward_clock_change(&zone, context.now).is_some_and(|fold| {
             let after = clock::to_local_time(&zone, from_unix_seconds(fold.at + fold.before - fold.after));
@@ -122,13 +124,13 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
     })
 }
 
-/// Reads an expression of croner.
+/// Translates an expression for the library croner.
 pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationError> {
     let library = LibraryRules { forms: SYNTAX_REJECTING_STEP_WITHOUT_END, large_steps: false, ..LENIENT };
-    // A `+` before the weekday makes both day fields necessary.
+    // With a `+` before the weekday, a date must match both the day of the month and the weekday.
     let (before, weekday) = text.rsplit_once(' ').unwrap_or(("", text));
     let both = weekday.starts_with('+');
-    // At the end of a range, Sunday is 7.
+    // Read `sun` as 7 if it ends a range of weekdays.
     let weekday = weekday.trim_start_matches('+').to_ascii_lowercase().replace("sun-sun", "7-7").replace("-sun", "-7");
     let plain = format!("{before} {weekday}");
     let (mut fields, day, weekday) = library.read(plain.trim())?;
@@ -145,14 +147,15 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
     fields.to_translation(clock)
 }
 
-/// Reads an expression of node-cron.
+/// Translates an expression for the library node-cron.
 pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let library = LibraryRules {
         forms: SyntaxRules { reversed: ReversedRange::Round, ..SYNTAX_REJECTING_STEP_WITHOUT_END },
         ..LENIENT
     };
     let (fields, ..) = library.read(text)?;
-    // node-cron looks up the offset as if the local time were UTC, so east of Greenwich it finds the second pass of a repeated time.
+    // If a local time occurs twice, node-cron picks the later instant in zones east of Greenwich. The cause is that it looks up the UTC
+    // offset as if the local time were UTC.
     let fold = context.zones.zone(context.zone).and_then(|zone| next_backward_clock_change(&zone, context.now));
     let fold =
         if fold.is_some_and(|fold| fold.after >= 0) { RepeatedTimePolicy::Second } else { RepeatedTimePolicy::First };

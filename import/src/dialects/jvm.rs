@@ -1,4 +1,4 @@
-//! Quartz and Spring.
+//! Cron dialects of Quartz and Spring.
 
 use crate::error::TranslationError;
 use crate::expression::{ScheduleForm, SearchBehavior, Translation};
@@ -12,7 +12,7 @@ const DST_HANDLING: (SkippedTimePolicy, RepeatedTimePolicy) = (SkippedTimePolicy
 
 const QUARTZ_SYNTAX: SyntaxRules = SyntaxRules { reversed: ReversedRange::Round, ..NATIVE_SYNTAX };
 
-/// Reads an expression of Quartz: six fields from the second on, and possibly a year.
+/// Translates a Quartz expression. It has six fields and an optional year, and the first field is the seconds.
 pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationError> {
     let text = text.to_ascii_uppercase();
     let count = text.split_ascii_whitespace().count();
@@ -35,7 +35,8 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
         )
     };
     let mut written = vec![fields.to_native_cron()?];
-    // In a month that is one day too short for `31W` (or `29W`, `30W`), Quartz runs on the last day if that is a Friday.
+    // `29W`, `30W` and `31W` can refer to the day just after the end of a month. In that case, Quartz runs the job on the month's last day,
+    // provided that day is a Friday.
     let after_last = match day {
         "29W" => Some((28, 1 << 2)),
         "30W" => Some((29, 1 << 2)),
@@ -58,7 +59,7 @@ fn parse_quartz_list(unit: &FieldSpec, text: &str) -> Result<u64, TranslationErr
     items.try_fold(0, |bits, item| Ok(bits | item?))
 }
 
-/// Reads an item of a list. Text after a name, or a range of names, is ignored. A range has two names or two numbers.
+/// Parses one list item as Quartz does. Any text after a name or a range of names is ignored. A range must not mix a name and a number.
 fn parse_quartz_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
@@ -86,14 +87,14 @@ fn parse_quartz_days(text: &str) -> Result<Field, TranslationError> {
     }
     let days = parse_quartz_list(&MONTH_DAY, &text.replace('W', ""))?;
     Ok(if text.contains('W') {
-        // Of several days, only the first one counts.
+        // If the field lists several days together with `W`, Quartz uses only the earliest day.
         Field::from_special_forms(format!("{}W", days.trailing_zeros()))
     } else {
         MONTH_DAY.field_from_bits(text, days)
     })
 }
 
-/// Reads the weekdays. They count from 1, which is Sunday.
+/// Parses the weekday field. Quartz numbers the weekdays from 1, which is Sunday.
 fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     let weekdays = FieldSpec { least: 1, most: 7, end: 7, ..WEEKDAY };
     if text == "L" {
@@ -102,19 +103,19 @@ fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     if let Some((before, rest)) = text.split_once('#') {
         let (nth, others) = rest.split_once(',').unwrap_or((rest, ""));
         let nth = WEEKDAY.parse_nth(nth, text)?;
-        // Of several days, only the first one counts.
+        // If the field lists several weekdays together with `#`, Quartz uses only the earliest weekday.
         let days = parse_quartz_list(&weekdays, [before, others].join(",").trim_matches(','))? >> 1;
         return Ok(Field::from_special_forms(format!("{}#{nth}", days.trailing_zeros())));
     }
     if let Some(day) = text.strip_suffix('L') {
         return Ok(Field::from_special_forms(format!("{}L", weekdays.parse_number(day)? - 1)));
     }
-    // Keep the original spelling only for names: Quartz numbers the weekdays differently.
+    // Keep the original spelling only if the weekdays are given by name, because Quartz's weekday numbers differ from ours.
     let same = if text.contains(|c: char| c.is_ascii_digit()) { "" } else { text };
     Ok(WEEKDAY.field_from_bits(same, parse_quartz_list(&weekdays, text)? >> 1))
 }
 
-/// Checks the year field, which means the same here.
+/// Validates the year field. It needs no translation, because it has the same meaning in our cron syntax.
 fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
     let valid = text.split([',', '-', '/']).all(|year| year == "*" || year.parse::<u16>().is_ok());
     match text {
@@ -124,7 +125,7 @@ fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
     }
 }
 
-/// Reads an expression of Spring: six fields from the second on.
+/// Translates a Spring expression. It has six fields, and the first field is the seconds.
 pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationError> {
     // Spring counts days from 0, which shifts steps such as `*/2`. Day 0 itself never matches.
     let from_0 = FieldSpec { least: 0, ..MONTH_DAY };

@@ -1,4 +1,4 @@
-//! APScheduler, Celery and croniter.
+//! Cron dialects of the Python libraries APScheduler, Celery and croniter.
 
 use crate::apscheduler::Trigger;
 use crate::error::TranslationError;
@@ -9,7 +9,7 @@ use crate::fields::{
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, range_bits};
 
-/// Reads what `CronTrigger.from_crontab` takes.
+/// Translates an expression for APScheduler's `CronTrigger.from_crontab`.
 pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, TranslationError> {
     let [minute, hour, day, month, weekday] = split_fields(text)?;
     // Monday is 0.
@@ -36,7 +36,7 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
     })
 }
 
-/// Reads an item of a list. Text after a range of names is ignored, and any step must fit its range.
+/// Parses one list item as APScheduler does. Text after a range of names is ignored, and a step must not be larger than its range.
 fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
     let is_letter = |c: char| c.is_ascii_alphabetic();
@@ -55,7 +55,7 @@ fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, Tran
     }
 }
 
-/// Reads the arguments of `crontab(…)`, such as `crontab(minute=0, hour='*/3')`. Those left out are `*`.
+/// Translates the arguments of Celery's `crontab(…)`, such as `crontab(minute=0, hour='*/3')`. Omitted arguments default to `*`.
 pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationError> {
     const SYNTAX_RULES: SyntaxRules =
         SyntaxRules { open: "*", start: StepWithoutEndRule::Rejected, reversed: ReversedRange::Round };
@@ -82,7 +82,7 @@ pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationErr
     fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::First))
 }
 
-/// Splits `a=1, b='2,3'`.
+/// Splits Python keyword arguments such as `a=1, b='2,3'` into pairs of name and value.
 fn parse_keyword_arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationError> {
     let bad = || TranslationError::Refused(format!("{text:?}: expected arguments such as minute=0, hour='*/3'"));
     let mut rest = text.trim();
@@ -100,7 +100,7 @@ fn parse_keyword_arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationE
     Ok(found)
 }
 
-/// Shortens the full names of weekdays, which Celery accepts too.
+/// Shortens full weekday names to three letters. This is needed because Celery accepts both forms.
 fn abbreviate_weekdays(text: &str) -> String {
     let mut short = text.to_ascii_lowercase();
     for name in WEEKDAY_NAMES {
@@ -109,7 +109,7 @@ fn abbreviate_weekdays(text: &str) -> String {
     short
 }
 
-/// Reads an expression of croniter. A sixth field is the second, a seventh one the year.
+/// Translates a croniter expression. An optional sixth field holds the seconds, and an optional seventh field holds the year.
 pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationError> {
     let text = expand_cron_macro(text).to_ascii_lowercase();
     let complete = match text.split_ascii_whitespace().count() {
@@ -155,7 +155,7 @@ fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<
         None if range == "*" => (unit.least, unit.most),
         None if item.contains('/') => (number(range)?, unit.most),
         None => (number(range)?, number(range)?),
-        // A range that ends where it starts is the whole field.
+        // In croniter, a range with equal ends, such as `5-5`, matches every value of the field.
         Some((first, last)) => match (number(first)?, number(last)?) {
             (first, last) if first == last => (unit.least, unit.most),
             ends => ends,
@@ -164,7 +164,8 @@ fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<
     if first <= last {
         return Ok(unit.field_from_bits(item, range_bits(first, last, step)));
     }
-    // A range that goes round keeps its step, but only if the step has passed the end of the field.
+    // The range wraps around the end of the field. croniter carries the step across the wrap only if the step jumps past the field's end.
+    // Otherwise it restarts at the field's lowest value.
     let before = range_bits(first, unit.most, step);
     let highest = 63 - before.leading_zeros() as u8;
     let (left, size) = (unit.most - highest, unit.most - unit.least + 1);

@@ -1,4 +1,4 @@
-//! robfig/cron for Go: Kubernetes and Dkron.
+//! Cron dialect of the Go library robfig/cron, which Kubernetes and Dkron use.
 
 use crate::error::TranslationError;
 use crate::expression::{Context, Translation, non_cron_translation};
@@ -8,7 +8,7 @@ use sched_core::schedule::{
     to_unix_seconds,
 };
 
-/// Reads an expression of five fields, or of Dkron's six, whose first one is the second.
+/// Translates an expression with five fields. For Dkron, the expression has six fields that start with the seconds.
 pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translation, TranslationError> {
     for prefix in ["CRON_TZ=", "TZ="] {
         if let Some(rest) = text.strip_prefix(prefix) {
@@ -35,7 +35,7 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
     let text = expand_cron_macro(text);
     let (second, rest) = if has_seconds { text.split_once(' ').unwrap_or((text, "")) } else { ("0", text) };
     let [minute, hour, day, month, weekday] = split_fields(rest)?;
-    // `*/2` does not count as a wildcard when the two day fields are combined.
+    // A field with a step, such as `*/2`, does not count as a wildcard when the day-of-month and weekday fields are combined.
     let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
     let mut fields = Fields::parse([second, minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
         unit.parse_field(text, NATIVE_SYNTAX)
@@ -44,7 +44,8 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
     fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
 }
 
-/// Reads the duration of `@every`, in whole seconds. It counts from the last run, or from now on.
+/// Translates the duration after `@every`, rounded down to whole seconds. The original scheduler counts the interval from its last run. The
+/// translated schedule counts it from now.
 fn translate_interval(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let every_ms = match parse_duration(text) {
         Ok(ms) if !text.contains(['d', 'w', 'P', 'p']) => (ms / 1000).max(1) * 1000,

@@ -1,4 +1,4 @@
-//! fugit for Ruby and cron-expression for PHP.
+//! Translates the cron dialects of the Ruby library `fugit` and the PHP library `cron-expression`.
 
 use crate::clock::{from_jiff, next_backward_clock_change, next_forward_clock_change};
 use crate::error::TranslationError;
@@ -11,7 +11,7 @@ use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimeP
 
 const FUGIT_SYNTAX: SyntaxRules = SyntaxRules { reversed: ReversedRange::Round, ..STAR_ONLY_SYNTAX };
 
-/// Reads an expression of fugit: five fields, or six with the second first, and possibly a zone.
+/// Translates a fugit expression. It has five fields, or six fields that start with the seconds. A time zone may follow.
 pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let text = if text == "@noon" { "0 12 * * *" } else { expand_cron_macro(text) };
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
@@ -24,7 +24,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
     let [second, minute, hour, day, month, weekday] = split_fields(&words)?;
     let days: Field = day.split(',').map(parse_fugit_month_day).collect::<Result<_, _>>()?;
     let months = parse_fugit_field(&MONTH, month)?;
-    // fugit drops months that are too short for all selected days, even if the weekday alone would match.
+    // fugit skips a month that is too short to contain any of the selected days, even if the weekday field alone would match in that month.
     let longest = |month: u8| match month {
         2 => 29,
         4 | 6 | 9 | 11 => 30,
@@ -60,7 +60,8 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
         written.push(fields.to_native_cron()?);
     }
     for (weekday, nth) in back {
-        // The second last Friday is the Friday among the days from 13 to 7 before the last one.
+        // Express "the nth last weekday" as a range of days. For example, the second last Friday lies 7 to 13 days before the last day of
+        // the month.
         let days = (7 * (nth - 1)..7 * nth).filter(|day| *day <= 30);
         let days = Field { special: days.map(|day| format!("L-{day}")).collect(), ..Field::default() };
         let fields = Fields { days, weekdays: WEEKDAY.field_from_bits("", 1 << weekday), both: true, ..fields.clone() };
@@ -75,7 +76,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
 }
 
 fn parse_fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
-    // A step of 1 after a start has no effect.
+    // Drop `/1` after a single value, because fugit reads `5/1` as plain `5`.
     let items = text.split(',').map(|item| match item.strip_suffix("/1") {
         Some(start) if start.bytes().all(|byte| byte.is_ascii_alphanumeric()) => start,
         _ => item,
@@ -83,7 +84,7 @@ fn parse_fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationE
     unit.parse_field(&items.collect::<Vec<_>>().join(","), FUGIT_SYNTAX)
 }
 
-/// Reads a day of the month: `-1` and `L` are the last one.
+/// Parses a day of the month. `-1` and `L` mean the last day.
 fn parse_fugit_month_day(item: &str) -> Result<Field, TranslationError> {
     let back = match item.to_ascii_lowercase().as_str() {
         "l" | "last" => Some(1),
@@ -96,11 +97,12 @@ fn parse_fugit_month_day(item: &str) -> Result<Field, TranslationError> {
     })
 }
 
-/// The weekday field of fugit.
+/// The weekday field of a cron expression, as the Ruby library fugit parses it.
 struct Weekdays {
     /// `None` allows every day.
     field: Option<Field>,
-    /// Weekdays that count from the end of the month, apart from the last one.
+    /// Weekdays counted from the end of the month, as pairs of a weekday and `n`. For example, Friday with `n` = 2 is the second-to-last
+    /// Friday. The case `n` = 1 is stored in `field` instead.
     back: Vec<(u8, u8)>,
     weeks: Option<WeekFilter>,
 }
@@ -109,7 +111,7 @@ fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
     let mut field = Field::default();
     let mut nths: Vec<(u8, i8)> = Vec::new();
     let mut weeks = Vec::new();
-    // A star adds nothing; if nothing else does, every day is allowed.
+    // fugit ignores a `*` in the list. If no other item selects a weekday, every weekday matches.
     for item in text.split(',').filter(|item| *item != "*") {
         let rejected = || WEEKDAY.invalid_value_error(item);
         let (day, week) = match item.split_once('%') {
@@ -127,21 +129,21 @@ fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
         }
         let (range, step) = day.split_once('/').unwrap_or((day, ""));
         field.add(match range.split_once('-') {
-            // With a step, a range that ends before it starts is empty.
+            // If a range has a step and its end is before its start, it selects no days.
             Some((first, last)) if !step.is_empty() => {
                 let (first, last) =
                     (WEEKDAY_SUNDAY_0_OR_7.parse_number(first)?, WEEKDAY_SUNDAY_0_OR_7.parse_number(last)?);
                 WEEKDAY_SUNDAY_0_OR_7
                     .field_from_bits(day, range_bits(first, last, WEEKDAY_SUNDAY_0_OR_7.parse_step(step, day)?))
             }
-            // Without an end, a step has no effect.
+            // fugit ignores a step after a single weekday, as in `1/2`.
             None if range != "*" => {
                 WEEKDAY_SUNDAY_0_OR_7.field_from_bits(range, 1 << WEEKDAY_SUNDAY_0_OR_7.parse_number(range)?)
             }
             _ => WEEKDAY_SUNDAY_0_OR_7.parse_field(day, FUGIT_SYNTAX)?,
         });
     }
-    // Of several entries for a weekday, only the smallest counts.
+    // If a weekday has several `#n` entries, fugit uses only the entry with the smallest `n`.
     nths.sort_unstable();
     nths.dedup_by_key(|(day, _)| *day);
     nths.retain(|(day, _)| field.numbers >> day & 1 == 0);
@@ -160,15 +162,15 @@ fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
     Ok(Weekdays { field: (!field.is_empty() || !back.is_empty()).then_some(field), back, weeks: first })
 }
 
-/// Reads `2` or `2+1`.
+/// Parses the text after `%`, such as `2` or `2+1`. It selects every nth week, with an optional offset.
 fn parse_week_filter(text: &str) -> Option<WeekFilter> {
     let (every, plus) = text.split_once('+').unwrap_or((text, "0"));
     let every = every.parse::<u16>().ok().filter(|every| *every > 0)?;
     Some(WeekFilter { every: every.into(), plus: plus.parse::<u16>().ok()?.into(), days: 0 })
 }
 
-/// Returns the policy for repeated times. fugit skips a run with the same local time as the previous run, so the second pass runs only if
-/// the repeated period has at least two runs.
+/// Returns the policy for local times that occur twice when the clock is set back. The fugit library skips a run that has the same local
+/// time as the previous run. So fugit repeats the runs in the repeated period only if there are at least two of them.
 fn fugit_repeated_time_policy(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> RepeatedTimePolicy {
     let zone = context.zones.zone(zone.unwrap_or(context.zone));
     let Some(fold) = zone.and_then(|zone| next_backward_clock_change(&zone, context.now)) else {
@@ -184,7 +186,8 @@ fn fugit_repeated_time_policy(fields: &Fields, zone: Option<&str>, context: &Con
     if runs.take(2).count() == 2 { RepeatedTimePolicy::Both } else { RepeatedTimePolicy::First }
 }
 
-/// Returns rules for weekdays in every nth week, and for days of the month.
+/// Builds an rrule schedule that runs on the given weekdays in every nth week. If the expression also selects days of the month, a second
+/// rule covers those days.
 fn nth_week_schedule(
     fields: &Fields,
     weeks: WeekFilter,
@@ -214,7 +217,7 @@ fn nth_week_schedule(
         rules.push(format!("FREQ=DAILY;BYMONTHDAY={}{times}", list(fields.days.numbers)));
     }
     let name = zone.unwrap_or(context.zone);
-    // The first week that counts.
+    // Find the first week that the filter selects, counted from `FUGIT_FIRST_WEEK`.
     let first = (-1 - weeks.plus).rem_euclid(weeks.every);
     let start = FUGIT_FIRST_WEEK.checked_add(jiff::Span::new().weeks(first)).ok();
     let start = start.and_then(|start| start.to_zoned(context.zones.zone(name)?).ok());
@@ -229,7 +232,7 @@ fn nth_week_schedule(
     })
 }
 
-/// Reads an expression of cron-expression, which is asked every minute whether it is due.
+/// Translates an expression for the PHP library cron-expression. Applications ask this library once a minute whether a job is due.
 pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
     if day.contains(',') && day.contains(['L', 'W']) {
@@ -239,7 +242,8 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     let (mut days, days_fail) = parse_php_field(&MONTH_DAY, day)?;
     let (mut weekdays, weekdays_fail) = parse_php_field(&PHP_WEEKDAY, weekday)?;
     let mut both = is_wildcard(day) || is_wildcard(weekday);
-    // If the library fails on one day field, a match of the other field does not start the job.
+    // If one of the two day fields makes the PHP library fail, a match in the other day field does not start the job. So the failing field
+    // alone selects the days, and the other field is replaced by a wildcard.
     if !both && (days_fail || weekdays_fail) {
         both = true;
         if !days_fail {
@@ -253,7 +257,7 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
         both,
         ..Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays)
     };
-    // The library does not notice a gap of half an hour.
+    // If the clock is set forward by only half an hour, the PHP library does not notice, so the skipped times do not run.
     let gap = context.zones.zone(context.zone).and_then(|zone| next_forward_clock_change(&zone, context.now));
     let gap = if gap.is_some_and(|gap| gap.affected_local_seconds().1 < 3600) {
         SkippedTimePolicy::Skip
@@ -263,11 +267,12 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     fields.to_translation((gap, RepeatedTimePolicy::Both))
 }
 
-/// Sunday is 0 or 7, and 7 as a name.
+/// The weekday field of the PHP library. Both 0 and 7 mean Sunday, and the name `sun` is read as 7.
 const PHP_WEEKDAY: FieldSpec =
     FieldSpec { names: &["-", "mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY_WILDCARD_INCLUDES_7 };
 
-/// Parses a field. Some items make the library fail, so that later items never match. The flag says whether the field has such an item.
+/// Parses a field. Some list items make the PHP library fail, so the items after them never match. The returned flag is true if the field
+/// has such an item.
 fn parse_php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), TranslationError> {
     let (mut numbers, mut special, mut fails) = (0, Vec::new(), false);
     for item in text.split(',') {
@@ -288,7 +293,7 @@ fn parse_php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), Transl
     Ok((Field { special, ..field }, fails))
 }
 
-/// Reads a day that is not a fixed number.
+/// Parses a special day such as `L`, `15W` or `1#2`. Returns `None` for any other item.
 fn parse_php_special_day(unit: &FieldSpec, item: &str) -> Result<Option<String>, TranslationError> {
     let weekday = |day: &str| Ok(PHP_WEEKDAY.parse_number(day)? % 7);
     Ok(match (*unit, item.split_once('#')) {
@@ -302,13 +307,13 @@ fn parse_php_special_day(unit: &FieldSpec, item: &str) -> Result<Option<String>,
     })
 }
 
-/// Parses an item. Returns `None` if evaluating it makes the library fail.
+/// Parses one list item into a bit set of the matching values. Returns `None` if the PHP library fails when it evaluates the item.
 fn parse_php_list_item(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationError> {
     let is_weekday = *unit == PHP_WEEKDAY;
     if item == "*" || item == "?" && (is_weekday || *unit == MONTH_DAY) {
         return Ok(Some(unit.wildcard_bits() & if is_weekday { WEEKDAY.wildcard_bits() } else { u64::MAX }));
     }
-    // At the ends of a range, Sunday is the number that makes it longest.
+    // Sunday counts as 0 at the start of a range, and as 7 at the end of a range.
     let range = match item.split_once('-') {
         Some(("7", last)) if is_weekday => format!("0-{last}"),
         Some((first, "0")) if is_weekday => format!("{first}-7"),
@@ -320,7 +325,7 @@ fn parse_php_list_item(unit: &FieldSpec, item: &str) -> Result<Option<u64>, Tran
     if !is_weekday {
         return Ok(Some(numbers));
     }
-    // The library takes Sunday for 7 if there is a 7 in the text, and for 0 otherwise.
+    // The PHP library numbers Sunday as 7 if the item contains a 7 or is `sun`, and as 0 otherwise.
     let is_seven = range.contains('7') || range.eq_ignore_ascii_case("sun");
     let sunday = numbers >> if is_seven { 7 } else { 0 } & 1;
     Ok(Some(numbers & 0b111_1110 | sunday))
@@ -345,7 +350,7 @@ fn parse_php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, Translat
         return Ok(Some(range_bits(ends.0, ends.1, 1)));
     };
     let step = step.parse::<usize>().ok().filter(|step| *step > 0).ok_or_else(|| unit.invalid_value_error(text))?;
-    // In a range with a step, names count as 0.
+    // In a range with a step, the PHP library reads a month or weekday name as 0.
     let number = |text: &str, number: u8| {
         if text.starts_with(|c: char| c.is_ascii_alphabetic()) { 0 } else { number }
     };
@@ -353,7 +358,8 @@ fn parse_php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, Translat
     if ends.0 < unit.least || ends.0 > ends.1 {
         return Ok(None);
     }
-    // A step larger than the field selects a single number: the step modulo the size of the field.
+    // A step that exceeds the field's maximum selects a single value. Its offset from the field's minimum is the step modulo the number of
+    // values in the field.
     let count = usize::from(unit.most - unit.least) + 1;
     Ok(Some(match u8::try_from(step) {
         Ok(step) if step <= unit.most => range_bits(ends.0, ends.1, step),

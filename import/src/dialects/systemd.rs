@@ -8,7 +8,8 @@ use crate::fields::{
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
-/// Returns the expression that a word stands for, as in calendarspec.c of systemd, which keeps `anually` for old units.
+/// Expands a shorthand such as `daily`, as systemd's calendarspec.c does. The misspelling `anually` is intended, because systemd still
+/// accepts it for old units.
 fn expand_shorthand(word: &str) -> &str {
     match word.to_ascii_lowercase().as_str() {
         "minutely" => "*-*-* *:*:00",
@@ -91,7 +92,7 @@ fn simplify_last_weekday(mut fields: Fields) -> Fields {
 }
 
 fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
-    // The week begins with Monday.
+    // Number the weekdays from Monday, as systemd does.
     let number = |text: &str| {
         let lower = text.to_ascii_lowercase();
         let found = WEEKDAY_NAMES.iter().position(|name| *name == lower || name[..3] == lower);
@@ -117,7 +118,7 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
     let text = text.replace("..", "-");
     for item in text.split(',') {
         let (range, step) = item.split_once('/').unwrap_or((item, ""));
-        // systemd rejects `50/15`: the start plus one step must fit the field.
+        // systemd rejects `50/15`: the start plus one step must not exceed the field's maximum.
         let is_short = !range.contains('-')
             && unit.parse_number(range).is_ok_and(|first| {
                 let step = step.parse::<u32>().unwrap_or_default();
@@ -130,9 +131,10 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
     unit.parse_field(&text, STAR_ONLY_SYNTAX)
 }
 
-/// Reads days that count from the end of the month: `1` is the last one. A step without an end goes on to the last day.
+/// Parses days that count from the end of the month, where `1` is the last day. An item such as `7/2` has no end, and repeats until the
+/// month ends.
 fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
-    // Every month has 28 days.
+    // A day that is counted from the end of the month can be at most 28 days back, the length of the shortest month.
     let back = FieldSpec { most: 28, end: 28, ..MONTH_DAY };
     let mut days = 0;
     for item in text.replace("..", "-").split(',') {

@@ -1,4 +1,4 @@
-//! The crons of Unix: Debian's, cronie, BusyBox.
+//! Cron dialects of the Unix implementations: Debian's cron, cronie and BusyBox.
 
 use crate::error::TranslationError;
 use crate::expression::{ScheduleForm, Translation};
@@ -8,7 +8,8 @@ use crate::fields::{
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro};
 
-/// Reads an expression of Debian's cron or cronie. cronie takes `CRON_TZ=Zone` before it, for the variable of the lines above.
+/// Translates an expression for Debian's cron or cronie. For cronie, the text may start with `CRON_TZ=Zone`. This prefix stands for a
+/// `CRON_TZ` variable that is set earlier in the crontab.
 pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation, TranslationError> {
     if let Some((zone, rest)) = text.strip_prefix("CRON_TZ=").and_then(|rest| rest.split_once(' '))
         && !is_debian
@@ -46,7 +47,7 @@ fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Resul
         let (first, last) = (unit.parse_number(first)?, unit.parse_number(last)?);
         return Ok(Field::from_special_forms(format!("H({first}-{last})")));
     }
-    // Debian's cron ignores what follows a number.
+    // Debian's cron ignores trailing text after a number, unless that text starts a range or a step.
     let end = item.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(item.len());
     let item = match item[end..].chars().next() {
         Some(c) if is_debian && end > 0 && !"-/".contains(c) => &item[..end],
@@ -55,7 +56,7 @@ fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Resul
     unit.parse_field(item, SYNTAX_RULES)
 }
 
-/// Reads an expression of BusyBox. Its fields are rings: a range that ends before it starts goes round.
+/// Translates a BusyBox expression. In BusyBox, a range such as `22-2` wraps around the end of the field.
 pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationError> {
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
     // BusyBox counts days from 0, which shifts steps such as `*/2`. Day 0 itself never matches.
@@ -76,7 +77,7 @@ fn parse_busybox_list_item(unit: &FieldSpec, item: &str) -> Result<u64, Translat
     const SYNTAX_RULES: SyntaxRules =
         SyntaxRules { open: "*", start: StepWithoutEndRule::Alone, reversed: ReversedRange::Round };
     let range = item.split('/').next().unwrap_or_default();
-    // A number beyond the field's end matches everything.
+    // In BusyBox, a number above the field's maximum matches every value.
     let beyond = |text: &str| text.parse::<u32>().is_ok_and(|number| number > u32::from(unit.most));
     if range.split('-').any(beyond) {
         return Ok(unit.wildcard_bits());

@@ -1,15 +1,15 @@
-//! The pod of a Job as one container on the machine of a worker.
+//! Converts the pod of a Kubernetes Job into a container action that runs on a worker's machine.
 
 use crate::plan::JobDraft;
 use sched_proto::action::{Action, ContainerAction, ContainerLimits, HOST_NETWORK, PullPolicy, Volume};
 use serde_json::Value;
 
-/// Fields of a Job that are carried over, or mean nothing without Kubernetes.
+/// Fields of a Job that cause no warning, because they are either imported or meaningless outside Kubernetes.
 const KNOWN_JOB_FIELDS: [&str; 4] = ["template", "backoffLimit", "activeDeadlineSeconds", "ttlSecondsAfterFinished"];
-/// Fields of a pod that are not reported as left out.
+/// Fields of a pod that the importer handles. Other fields are reported as not imported.
 const KNOWN_POD_FIELDS: [&str; 6] =
     ["containers", "securityContext", "restartPolicy", "activeDeadlineSeconds", "hostNetwork", "volumes"];
-/// Fields of a container that are not reported as left out.
+/// Fields of a container that the importer knows. Other fields are reported as not imported.
 const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "name",
     "image",
@@ -24,7 +24,8 @@ const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "terminationMessagePath",
     "terminationMessagePolicy",
 ];
-/// Fields that are understood only with these values in JSON, which Kubernetes fills in.
+/// Fields that Kubernetes fills in, each with its default value as JSON. Such a field is reported as not imported only if it has a
+/// different value.
 const DEFAULT_VALUES: [(&str, &str); 5] = [
     ("completions", "1"),
     ("parallelism", "1"),
@@ -33,7 +34,7 @@ const DEFAULT_VALUES: [(&str, &str); 5] = [
     ("terminationGracePeriodSeconds", "30"),
 ];
 
-/// Returns the container that does what a Job does.
+/// Converts a Job template into an equivalent container action.
 pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result<Action, String> {
     let pod = &template["spec"]["template"]["spec"];
     let containers = pod["containers"].as_array().map_or(&[][..], Vec::as_slice);
@@ -90,12 +91,12 @@ fn command_words(list: &Value) -> Vec<String> {
     list.as_array().into_iter().flatten().filter_map(unescape_dollars).collect()
 }
 
-/// Returns a word of a command, or the value of a variable. Kubernetes turns `$$` into `$` there.
+/// Returns the string with each `$$` replaced by `$`, as Kubernetes does in command arguments and in the values of environment variables.
 fn unescape_dollars(value: &Value) -> Option<String> {
     value.as_str().map(|text| text.replace("$$", "$"))
 }
 
-/// Reads a flag as `kubectl` does: with the words of YAML 1.1. An absent one is off.
+/// Parses a boolean as `kubectl` does, which includes YAML 1.1 words such as `yes` and `off`. A missing value is false.
 pub(super) fn parse_flag(value: &Value) -> Option<bool> {
     match value.as_str().map(str::to_ascii_lowercase).as_deref() {
         Some("y" | "yes" | "on" | "true") => Some(true),
@@ -151,7 +152,7 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
                 action.user = value.as_u64().map(|user| format!("{user}{}", group.unwrap_or_default()));
             }
             "runAsGroup" if context["runAsUser"].is_u64() => {}
-            // No container of a task can gain rights.
+            // Nothing needs converting, because a task's container can never escalate its privileges.
             "allowPrivilegeEscalation" if !is_on(value) => {}
             _ => draft.left_out.push(format!("securityContext.{name}")),
         }
@@ -189,7 +190,7 @@ fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut J
     for (name, value) in resources["limits"].as_object().into_iter().flatten() {
         let amount = parse_quantity(value);
         match (name.as_str(), amount) {
-            // Amounts beyond the range are clamped.
+            // The casts saturate if an amount is too large for the integer type.
             ("memory", Some(bytes)) => limits.memory_bytes = Some(bytes as u64),
             ("cpu", Some(processors)) => limits.millicpus = Some((processors * 1000.0).round() as u32),
             _ => draft.left_out.push(format!("limit {name}: {value}")),

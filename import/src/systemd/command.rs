@@ -1,4 +1,4 @@
-//! Command lines of services: prefixes, words, specifiers and variables.
+//! Parses the command lines of systemd services, with their prefixes, quoting, `%` specifiers and variables.
 
 use super::unit::Manager;
 use crate::shell;
@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 
 /// Limit for the size of a command after its variables are expanded. No task could hold a larger command.
 const EXPANDED_BYTES_MAX: usize = 256 * 1024;
-/// Specifiers whose values are known only when a command starts. A Unicode noncharacter is the placeholder for each, until [`quote`]
-/// replaces it by this shell code. `command -p` ignores the service's `PATH`, which may contain folders of an unprivileged user.
+/// Shell code for the systemd specifiers whose values are known only when the command starts. During the import, a Unicode noncharacter
+/// stands in for each such specifier. [`quote`] then replaces that character with the shell code. The code uses `command -p` to bypass the
+/// service's `PATH`, which may contain folders that an unprivileged user controls.
 const LATE_VALUES: [(char, &str); 8] = [
     (HOME, "\"$HOME\""),
     (USER, "\"$(command -p id -un)\""),
@@ -31,12 +32,13 @@ fn late_value(c: char) -> Option<&'static str> {
     LATE_VALUES.iter().find(|(mark, _)| *mark == c).map(|(_, words)| *words)
 }
 
-/// Whether a string is completely known at the import.
+/// Whether a string is fully known at import time, which means that it contains no placeholder from `LATE_VALUES`.
 pub(super) fn is_literal(text: &str) -> bool {
     text.chars().all(|c| late_value(c).is_none())
 }
 
-/// Writes a string for a shell, which fills in late values and changes nothing else.
+/// Quotes a string for a shell. Each placeholder from `LATE_VALUES` becomes shell code that computes its value. All other text stays
+/// literal.
 pub(super) fn quote(text: &str) -> String {
     let (mut quoted, mut literal) = (String::new(), String::new());
     for c in text.chars() {
@@ -83,7 +85,7 @@ impl<'a> Specifiers<'a> {
         let stem = self.unit.rsplit_once('.').map_or(self.unit, |(stem, _)| stem);
         let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
         let last = prefix.rsplit('-').next().unwrap_or_default();
-        // These describe the manager, not the `User` of a service.
+        // Specifiers such as `%h` and `%u` refer to the user who runs the systemd instance, not to the service's `User` setting.
         let by_manager = |system: &str, user: String| match self.manager {
             Manager::System => system.to_owned(),
             Manager::User(_) => user,
@@ -114,7 +116,7 @@ impl<'a> Specifiers<'a> {
             't' => by_manager("/run", format!("/run/user/{USER_ID}")),
             'E' => by_manager("/etc", format!("{HOME}/.config")),
             'C' => by_manager("/var/cache", format!("{HOME}/.cache")),
-            // For users, these depend on the version of systemd.
+            // `%S` and `%L` are not supported in user units, because their values there depend on the systemd version.
             'S' if self.manager == Manager::System => "/var/lib".to_owned(),
             'L' if self.manager == Manager::System => "/var/log".to_owned(),
             _ => return None,
@@ -122,7 +124,7 @@ impl<'a> Specifiers<'a> {
     }
 }
 
-/// Undoes `systemd-escape`: `-` is a slash, and `\x2d` a byte.
+/// Reverses `systemd-escape`: `-` becomes a slash, and an escape such as `\x2d` becomes the byte with that hex code.
 fn unescape_name(name: &str) -> Option<String> {
     let name = name.replace('-', "/");
     let mut parts = name.split("\\x");
@@ -135,7 +137,7 @@ fn unescape_name(name: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// Splits a line at semicolons that stand alone: they separate commands.
+/// Splits a line into commands. Only a semicolon that is a word by itself separates commands.
 pub(super) fn split_commands(line: &str) -> Vec<&str> {
     let (mut found, mut begin, mut quote, mut is_word) = (Vec::new(), 0, None, false);
     let mut chars = line.char_indices().peekable();
@@ -160,13 +162,14 @@ pub(super) fn split_commands(line: &str) -> Vec<&str> {
     found
 }
 
-/// A part of a word of a command line. Variables that the unit sets are text already; the others are known only when the command starts.
+/// A part of a command argument. Variables that the unit sets have already been expanded into `Text`. All other variables are expanded when
+/// the command starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum WordPart {
     Text(String),
-    /// `${NAME}`: the value as it is.
+    /// `${NAME}`, which expands to the variable's value without word splitting.
     Value(String),
-    /// `$NAME` as a whole word: the words of the value.
+    /// `$NAME` as a whole argument, which expands to the variable's value split into words.
     Words(String),
 }
 
@@ -174,11 +177,12 @@ enum WordPart {
 pub(super) struct Command {
     pub(super) program: String,
     arguments: Vec<Vec<WordPart>>,
-    /// Prefix `-`: its failure is ignored.
+    /// Set by the prefix `-`, which makes systemd ignore a failure of the command.
     pub(super) may_fail: bool,
-    /// Prefix `+` or `!`: it keeps the rights of root. `!!` does so only on kernels before 4.3.
+    /// Set by the prefix `+` or `!`, with which the command keeps root's privileges. The prefix `!!` does not count, because it has that
+    /// effect only on kernels before 4.3.
     pub(super) is_privileged: bool,
-    /// Prefix `@`: the name that the program sees.
+    /// The value for `argv[0]`, if the command has the prefix `@`.
     pub(super) process_name: Option<String>,
 }
 
@@ -220,7 +224,7 @@ impl Command {
         })
     }
 
-    /// Returns the words, unless one is known only when the command starts.
+    /// Returns the program and its arguments. Returns `None` if any of them is known only when the command starts.
     pub(super) fn argv(&self) -> Option<Vec<String>> {
         let text = |part: &WordPart| match part {
             WordPart::Text(text) => Some(text.clone()),
@@ -231,7 +235,7 @@ impl Command {
         words.map(|word| word.filter(|word| is_literal(word))).collect()
     }
 
-    /// Returns the variables that are not replaced yet, and whether each is split into words.
+    /// Returns the name of each variable that is not expanded yet, and whether its value will be split into words.
     pub(super) fn variables(&self) -> impl Iterator<Item = (&str, bool)> {
         self.arguments.iter().flatten().filter_map(|part| match part {
             WordPart::Text(_) => None,
@@ -244,8 +248,9 @@ impl Command {
         self.variables().any(|(_, is_split)| is_split)
     }
 
-    /// Writes the command for a shell, which replaces the variables and nothing else. If a setting that gives a variable its value was left
-    /// out, a missing value fails the run: `rm -r /srv/${NAME}` must not start without it.
+    /// Formats the command for a shell, quoted so that only variables are expanded. A variable may get its value from a setting that was
+    /// not imported, such as `EnvironmentFile`. The run fails if such a variable is unset, because a command like `rm -r /srv/${NAME}` must
+    /// not run without the value.
     pub(super) fn to_shell_command(&self, lesser_user: Option<&str>, has_file: bool) -> String {
         let written = |part: &WordPart| match part {
             WordPart::Text(text) => quote(text),
@@ -254,11 +259,12 @@ impl Command {
             WordPart::Words(name) => format!("${name}"),
         };
         let starter = match lesser_user {
-            // Enter the folder again as the user: root may have followed the user's link to a place that the user may not reach.
+            // Enter the working directory again after switching to the user. Root entered it first, and may have followed the user's
+            // symbolic link into a folder that the user must not access.
             Some(user) if !self.is_privileged => {
                 format!(r#"/sbin/runuser -u {} -- /usr/bin/env -C "$(pwd -P)" "#, quote(user))
             }
-            // The shell has its own meaning for names such as `echo`.
+            // Start the program through `env`, so that the shell does not use a builtin for a name such as `echo`.
             _ if !self.program.contains('/') => "/usr/bin/env ".to_owned(),
             _ => String::new(),
         };
@@ -272,7 +278,8 @@ pub(super) fn is_variable_name(name: &str) -> bool {
     name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Returns the words that a word becomes. systemd replaces `${NAME}`, `$$`, and `$NAME` as a whole word. Every other `$` stays.
+/// Expands the variables in one argument, which can result in any number of arguments. Like systemd, it replaces `${NAME}` and `$$`
+/// anywhere, but `$NAME` only if that is the whole argument. Every other `$` is kept.
 fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Vec<WordPart>>, String> {
     if let Some(name) = word.strip_prefix('$').filter(|name| !name.starts_with(['{', '$'])) {
         return Ok(match env.get(name) {
@@ -287,7 +294,7 @@ fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Ve
     while let Some((before, after)) = rest.split_once('$') {
         text.push_str(before);
         let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
-        // `${NAME:-default}` is left to the program.
+        // Do not expand `${NAME:-default}`. It is passed to the program unchanged.
         let Some((name, after)) = braced.filter(|(name, _)| !name.contains(':')) else {
             text.push('$');
             rest = after.strip_prefix('$').unwrap_or(after);
@@ -310,18 +317,18 @@ fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Ve
     Ok(vec![parts])
 }
 
-/// The meaning of a backslash.
+/// Selects how `split_words` interprets a backslash.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Escapes {
     /// Escapes as in C; unknown escapes are errors.
     Strict,
     /// Escapes as in C; unknown escapes are kept. Used for command lines.
     Lenient,
-    /// The next character stands for itself, and a quote needs no end. For the values of variables.
+    /// A backslash makes the next character literal, and unclosed quotes are allowed. Used for the values of variables.
     Plain,
 }
 
-/// Splits a line into words, with quotes and escapes.
+/// Splits a line into words, and interprets quotes and escapes.
 pub(super) fn split_words(text: &str, escapes: Escapes) -> Result<Vec<String>, String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<Vec<u8>>, None);
     let mut chars = text.chars();
@@ -360,7 +367,7 @@ pub(super) fn split_words(text: &str, escapes: Escapes) -> Result<Vec<String>, S
     Ok(words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect())
 }
 
-/// Reads what follows a backslash. Returns its bytes and the rest.
+/// Parses the escape sequence after a backslash. Returns the decoded bytes and the remaining text.
 fn read_escape(text: &str) -> Option<(Vec<u8>, &str)> {
     let (letter, rest) = text.split_at_checked(1)?;
     if let Some(index) = "abfnrtvs\\\"'".find(letter) {

@@ -1,4 +1,5 @@
-//! A service as one command: a program, or a shell that runs several.
+//! Converts a systemd service into a single command action. The action starts either the program itself, or a shell that runs all commands
+//! of the service.
 
 use super::command::{Command, Escapes, Specifiers, is_literal, is_variable_name, quote, split_commands, split_words};
 use super::unit::{Manager, Unit, parse_time_span};
@@ -7,10 +8,11 @@ use sched_core::schedule::format_duration;
 use sched_proto::action::CommandAction;
 use std::collections::BTreeMap;
 
-/// `PATH` of services. systemd looks for programs there, whatever a service sets.
+/// The default `PATH` of systemd services. systemd always searches these folders for a service's program, even if the service sets its own
+/// `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Names of exit codes, as `systemd-analyze exit-status` lists them. Each entry has a first code, and the names of consecutive codes from
-/// there.
+/// Names of exit codes, as `systemd-analyze exit-status` lists them. In each entry, the number is the code for the first name, and each
+/// further name has the next higher code.
 const EXIT_CODE_NAMES: [(i32, &str); 2] = [
     (0, "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED NOTCONFIGURED NOTRUNNING"),
     (
@@ -18,7 +20,7 @@ const EXIT_CODE_NAMES: [(i32, &str); 2] = [
         "USAGE DATAERR NOINPUT NOUSER NOHOST UNAVAILABLE SOFTWARE OSERR OSFILE CANTCREAT IOERR TEMPFAIL PROTOCOL NOPERM CONFIG",
     ),
 ];
-/// Settings with commands, in the order in which these run.
+/// The service settings that hold commands, in the order in which systemd runs them.
 const STEPS: [&str; 4] = ["ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost"];
 
 type Variables = BTreeMap<String, String>;
@@ -40,7 +42,7 @@ pub(super) fn convert_service(
     report_commands(&commands, &env, draft);
     let user = read_user(unit, specifiers, draft)?;
     let success_codes = read_success_codes(unit, draft);
-    // If one command keeps the rights of root, the task has them, and the other commands give them up.
+    // If any command needs root's privileges, the whole task runs as root, and the other commands switch to the service's user.
     let is_split = specifiers.manager == Manager::System && commands.iter().any(|(_, command)| command.is_privileged);
     let lesser_user = user.clone().filter(|user| is_split && user != "root");
     let is_root = |command: &Command| user.as_deref() == Some("root") || (is_split && command.is_privileged);
@@ -65,7 +67,7 @@ pub(super) fn convert_service(
         _ => None,
     };
     let argv = plain.unwrap_or_else(|| {
-        // The shell would take the words of a variable for patterns of file names.
+        // Turn off globbing with `set -f`. Otherwise the shell would expand file name patterns in the values of unquoted variables.
         script.extend(commands.iter().any(|(_, command)| command.splits_variable()).then(|| "set -f".to_owned()));
         let has_file = unit.has("Service", "EnvironmentFile");
         let codes: Vec<String> = success_codes.iter().map(i32::to_string).collect();
@@ -113,7 +115,8 @@ fn read_environment(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraf
     Ok(env)
 }
 
-/// Rejects a command that would start with other arguments, because a setting that changes its variables is left out.
+/// Rejects a command if its variables may depend on `EnvironmentFile` or `UnsetEnvironment`. These settings are not imported, so the
+/// command could start with the wrong arguments.
 fn check_variables(unit: &Unit, command: &Command, env: &Variables, draft: &mut JobDraft) -> Result<(), String> {
     for (name, is_split) in command.variables() {
         if unit.has("Service", "UnsetEnvironment") {
@@ -134,7 +137,7 @@ fn check_variables(unit: &Unit, command: &Command, env: &Variables, draft: &mut 
     Ok(())
 }
 
-/// Checks the commands against the type of the service, and carries over its time limit.
+/// Checks that the service's `Type` allows its commands, and converts the service's timeout into the policy `time_limit`.
 fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft) -> Result<(), String> {
     let kind = |kind: &str| matches!(kind, "oneshot" | "simple" | "exec" | "idle").then_some(kind == "oneshot");
     let is_oneshot = unit.parse("Service", "Type", kind).unwrap_or(false);
@@ -187,7 +190,8 @@ fn read_user(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> R
         );
         return Ok(Some(user.to_owned()));
     }
-    // A dynamic user exists only within its service. Use the worker's user, because root would have more rights.
+    // With `DynamicUser`, run the task as the worker's user. The dynamic user exists only inside the systemd service, and the usual
+    // default, root, would have too many privileges.
     if unit.accept_off("Service", "DynamicUser") {
         return Ok(None);
     }
@@ -217,7 +221,7 @@ fn read_success_codes(unit: &Unit, draft: &mut JobDraft) -> Vec<i32> {
     codes
 }
 
-/// Returns the task's working directory (`None` for the home), and any `cd` command that the script must run first.
+/// Returns the task's working directory (`None` for the user's home directory), and any `cd` command that the script must run first.
 fn read_folder(
     unit: &Unit,
     specifiers: Specifiers<'_>,

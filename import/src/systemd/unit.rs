@@ -1,35 +1,38 @@
-//! Unit files: which ones count, and their settings.
+//! Finds the files and drop-ins that apply to a systemd unit, and parses their settings.
 
 use crate::plan::File;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Settings without an effect on what runs, or when.
+/// Settings that are ignored without a warning, because they affect neither what runs nor when it runs.
 const INERT_SETTINGS: [(&str, &[&str]); 3] = [
     ("Unit", &["Description", "Documentation"]),
     ("Install", &["WantedBy", "RequiredBy", "Also", "DefaultInstance"]),
     ("Service", &["SyslogIdentifier"]),
 ];
 
-/// Largest unit of a user with its drop-ins, in bytes. The cost of its variables grows with the square of its size.
+/// Maximum size of a user's unit including its drop-ins, in bytes. It is limited because the cost of expanding variables grows with the
+/// square of the size.
 const USER_UNIT_BYTES_MAX: usize = 16 * 1024;
 
 /// The instance of systemd that runs a unit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Manager<'a> {
-    /// The system's instance.
+    /// The system-wide instance of systemd.
     System,
-    /// A user's instance. `None` stands for units that apply to every user.
+    /// The systemd instance of the named user. The name is `None` for units that apply to every user.
     User(Option<&'a str>),
 }
 
 impl<'a> Manager<'a> {
-    /// Returns the manager that a unit file belongs to by its path. The path may be in a copy of a machine's files.
+    /// Derives from a unit file's path which systemd instance runs the unit. This also works if a machine's files were copied into another
+    /// folder.
     pub fn of(path: &'a str) -> Option<Self> {
         let mut folders: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
         folders.pop();
         folders.pop_if(|folder| is_unit_subfolder(folder));
-        // Trust only the outermost `.config` or `.local`, and the outermost `home`: a user can name the folders below them freely.
+        // Use only the first `.config` or `.local` in the path, and only the first `home`. Later path components cannot be trusted, because
+        // users can give their own folders any name.
         let is_in_home = |folder: &&str| matches!(*folder, ".config" | ".local");
         match (folders.iter().position(is_in_home), &folders[..]) {
             (Some(own), _) => match folders[..own] {
@@ -58,18 +61,19 @@ impl<'a> Manager<'a> {
     }
 }
 
-/// Whether systemd reads a folder with this name in a folder of units.
+/// Whether `name` is a subfolder that systemd reads inside a unit folder, such as `backup.service.d` or `timers.target.wants`.
 pub fn is_unit_subfolder(name: &str) -> bool {
     matches!(name.rsplit_once('.'), Some((_, "d" | "wants" | "requires" | "upholds")))
 }
 
-/// Whether a path is that of a link which enables a unit. Only its name counts.
+/// Whether `path` is a link that enables a unit, such as an entry in `timers.target.wants`. Only the name of such a link matters, not its
+/// content.
 pub fn is_unit_link(path: &str) -> bool {
     let folder = path.rsplit('/').skip(1).find(|name| !matches!(*name, "" | "."));
     folder.is_some_and(|folder| is_unit_subfolder(folder) && !folder.ends_with(".d"))
 }
 
-/// Returns the place of a file in systemd's search path. The lowest one wins.
+/// Returns a file's rank in systemd's search path. Among files with the same name, the lowest rank takes precedence.
 fn search_rank(file: &File) -> u8 {
     let mut folders = file.path.rsplit('/').skip(1);
     match folders.find(|folder| matches!(*folder, ".config" | "etc" | "run" | "share" | "lib")) {
@@ -81,21 +85,22 @@ fn search_rank(file: &File) -> u8 {
     }
 }
 
-/// The files of one manager.
+/// The unit files that belong to one systemd instance.
 pub(super) struct Units<'a> {
     pub(super) manager: Manager<'a>,
-    /// Unit files by their names, in the order of the search path.
+    /// Unit files, keyed by file name. Files with the same name are sorted by systemd's search order.
     files: BTreeMap<&'a str, Vec<&'a File>>,
-    /// Drop-ins and links by the names of their folders.
+    /// Drop-ins and links, keyed by the name of the folder that contains them.
     folders: BTreeMap<&'a str, Vec<&'a File>>,
-    /// Links by the names of the units that they enable.
+    /// Links that enable units, keyed by unit name.
     links: BTreeMap<&'a str, &'a File>,
-    /// A file that could not be read. It may change any of the units.
+    /// The first file that could not be read. If this is set, no unit is imported, because that file could override the settings of any
+    /// unit.
     pub(super) refused: Option<&'a File>,
 }
 
 impl<'a> Units<'a> {
-    /// Sorts files by their managers. Those for all users belong to each user that is known.
+    /// Groups files by the systemd instance that they belong to. Files that apply to all users are added to the group of each known user.
     pub(super) fn by_manager(files: &'a [File]) -> Result<Vec<Self>, String> {
         let files = files.iter().map(|file| Ok((Manager::of_file(file)?, file)));
         let mut files = files.collect::<Result<Vec<_>, String>>()?;
@@ -129,7 +134,7 @@ impl<'a> Units<'a> {
         units
     }
 
-    /// Returns the names and paths of all timers. A template counts only if it has no instance.
+    /// Returns the names and paths of all timers. A template such as `backup@.timer` is included only if it has no instance.
     pub(super) fn timers(&self) -> BTreeMap<&'a str, &'a str> {
         let names = self.files.keys().chain(self.links.keys()).filter(|name| name.ends_with(".timer"));
         let mut timers = BTreeMap::new();
@@ -147,7 +152,7 @@ impl<'a> Units<'a> {
         self.links.is_empty() || self.links.contains_key(name)
     }
 
-    /// Returns the files of a unit, or those of its template.
+    /// Returns the files for the unit `name`. If the unit has no file, returns the files for its template.
     fn find(&self, name: &str) -> Option<&Vec<&'a File>> {
         self.files.get(name).or_else(|| self.files.get(template_name(name)?.as_str()))
     }
@@ -164,8 +169,8 @@ impl<'a> Units<'a> {
             let files = names.iter().map(move |name| self.folders.get(format!("{name}.{ending}").as_str()));
             files.flatten().flatten()
         };
-        // Of drop-ins with the same name, only one applies. Those for all units lose; then the search path decides, then the more specific
-        // name.
+        // If several drop-ins have the same file name, only one applies. Drop-ins for all units (`service.d`, `timer.d`) have the lowest
+        // precedence. Among the rest, the search path decides. In a tie, the folder with the more specific name wins.
         let mut drop_ins: Vec<&&File> = in_folders("d").collect();
         drop_ins.sort_by_key(|file| (file.name(), matches!(file.folder(), "service.d" | "timer.d"), search_rank(file)));
         drop_ins.dedup_by_key(|file| file.name());
@@ -183,7 +188,8 @@ impl<'a> Units<'a> {
         }
         let links = in_folders("wants").chain(in_folders("requires")).chain(in_folders("upholds"));
         unit.others.extend(links.map(|link| format!("{}/{}", link.folder(), link.name())));
-        // A file with the same content may be an alias of the unit, and systemd also applies the drop-ins of aliases.
+        // Check the drop-ins of other unit files that have the same content. Such a file may be an alias of this unit, and systemd would
+        // then apply its drop-ins too.
         let aliases = self.files.iter().filter(|(other, files)| **other != file.name() && files[0].text == file.text);
         let of_aliases = aliases.filter_map(|(alias, _)| self.folders.get(format!("{alias}.d").as_str()));
         for file in of_aliases.flatten() {
@@ -196,13 +202,14 @@ impl<'a> Units<'a> {
     }
 }
 
-/// Returns `backup@.service` for `backup@home.service`.
+/// Returns the name of a unit's template, such as `backup@.service` for `backup@home.service`.
 fn template_name(name: &str) -> Option<String> {
     let (prefix, rest) = name.split_once('@')?;
     Some(format!("{prefix}@.{}", rest.rsplit_once('.')?.1))
 }
 
-/// Returns the names whose drop-ins count for a unit, the most specific one first: `a-b@c.timer`, `a-b@.timer`, `a-.timer`, `timer`.
+/// Returns the names whose drop-in folders apply to a unit, most specific first. For example: `a-b@c.timer`, `a-b@.timer`, `a-.timer`,
+/// `timer`.
 fn drop_in_names(name: &str) -> Vec<String> {
     let (stem, kind) = name.rsplit_once('.').unwrap_or((name, ""));
     let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
@@ -226,7 +233,7 @@ struct Line {
     is_understood: Cell<bool>,
 }
 
-/// The settings of a unit. Reading one marks it as understood.
+/// The settings of a unit. Reading a setting marks it as understood. Settings without this mark are later reported as not imported.
 pub(super) struct Unit {
     lines: Vec<Line>,
     /// Lines that are not settings, and files that were not read.
@@ -260,7 +267,8 @@ impl Unit {
         self.lines.iter().filter(is_named).collect()
     }
 
-    /// Returns the names and values of settings that form one list. An empty value removes those above.
+    /// Returns the name and value of every line that sets any of `names`, in order. As in systemd, an empty value clears all earlier
+    /// entries.
     pub(super) fn entries(&self, section: &str, names: &[&str]) -> Vec<(&str, &str)> {
         let mut entries = Vec::new();
         for line in self.lines(section, names) {
@@ -281,12 +289,12 @@ impl Unit {
         self.all_values(section, name).pop()
     }
 
-    /// Returns the last value of a setting, without marking it as understood.
+    /// Returns the last value of a setting without marking it as read, so it can still be reported as not imported.
     pub(super) fn peek(&self, section: &str, name: &str) -> Option<&str> {
         self.lines(section, &[name]).pop().map(|line| line.value.as_str())
     }
 
-    /// Returns the last value of a setting. It is understood only if `parse` accepts it.
+    /// Parses the last value of a setting. If `parse` rejects the value, the setting is later reported as not imported.
     pub(super) fn parse<T>(&self, section: &str, name: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
         self.parse_synonyms(section, &[name], parse)
     }
@@ -307,19 +315,21 @@ impl Unit {
         self.parse(section, name, parse_flag).unwrap_or(false)
     }
 
-    /// Returns whether a flag is on. A flag that is on is reported as left out.
+    /// Returns whether a boolean setting is on. The importer supports the setting only if it is off, and otherwise reports it later as not
+    /// imported.
     pub(super) fn accept_off(&self, section: &str, name: &str) -> bool {
         let is_on = self.flag(section, name);
         self.parse(section, name, |text| parse_flag(text).filter(|is_on| !is_on));
         is_on
     }
 
-    /// Whether a setting has a value. It does not become understood.
+    /// Whether a setting has a non-empty value. This does not mark the setting as read, so it can still be reported as not imported.
     pub(super) fn has(&self, section: &str, name: &str) -> bool {
         self.peek(section, name).is_some_and(|value| !value.is_empty())
     }
 
-    /// Returns all that was not understood. Sections other than `[Unit]` and the main one are named.
+    /// Returns all settings, lines and files that the importer did not handle. A setting outside `[Unit]` and `main_section` is prefixed
+    /// with its section.
     pub(super) fn unread_lines(&self, main_section: &str) -> Vec<String> {
         let unread = self.lines.iter().filter(|line| !line.is_understood.get());
         let unread = unread.map(|Line { section, name, value, .. }| {
@@ -341,13 +351,13 @@ fn parse_flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Returns the lines of a unit file without comments. A backslash at the end continues a line after any comments in between.
+/// Returns the lines of a unit file without comments. A line that ends with a backslash is joined with the next line that is not a comment.
 fn join_continued_lines(text: &str) -> Vec<String> {
     let (mut lines, mut begun) = (Vec::new(), String::new());
-    // The indent of a continued line stays. It matters within quotes.
+    // Keep the indentation of continuation lines, because whitespace matters inside quotes.
     for line in text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         let backslashes = line.len() - line.trim_end_matches('\\').len();
-        // An even number of backslashes are escapes, and do not continue the line.
+        // Only an odd number of trailing backslashes continues the line, because each pair is an escaped backslash.
         match line.strip_suffix('\\').filter(|_| backslashes % 2 == 1) {
             Some(part) => {
                 begun.push_str(part);
@@ -382,7 +392,7 @@ pub(super) fn parse_time_span(text: &str) -> Option<u64> {
             "y" | "year" | "years" => 31_557_600_000.0,
             _ => return None,
         };
-        // Spans beyond the range are clamped.
+        // The cast saturates if the time span is too large for a `u64`.
         let part = (number.parse::<f64>().ok()? * unit_ms).round() as u64;
         total = total.checked_add(part)?;
         rest = after.trim_start();

@@ -1,7 +1,8 @@
-//! `ApplyApp`: the periodic jobs that an application declares in its code.
+//! `ApplyApp` keeps the stored tasks in line with the periodic jobs that an application declares in its code.
 //!
-//! Versions have no order, because a rollback brings an old one back. The tasks change when all workers of the application have the same
-//! version. Workers repeat the call, which completes a change that was cut short, and undoes one that arrived late.
+//! No version of an application counts as newer than another, because a rollback brings back an old version. Instead, the tasks change only
+//! when all workers of the application have the same version. Workers keep repeating the call. A repeated call completes an interrupted
+//! change, and undoes an outdated change that arrived late.
 
 use super::CallerApi;
 use super::access::secrets::namespace_or_default;
@@ -27,13 +28,14 @@ use sched_raft::ProposeError;
 use std::collections::BTreeSet;
 use tonic::Code;
 
-/// Label of an application's workers and tasks.
+/// Key of the label that names the application to which a worker or task belongs.
 const APP_LABEL: &str = "app";
 /// Label that says which version of the periodic tasks a worker has.
 const VERSION_LABEL: &str = "app-version";
-/// Maximum number of tasks read whose names have the application's prefix. It allows for old, new and unrelated tasks.
+/// Maximum number of task names to scan under the application's prefix. The limit leaves room for its old and new tasks, and for unrelated
+/// tasks with the same prefix.
 const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
-/// Workers of other versions that a reply names.
+/// Maximum number of workers that a reply lists as running another version of the application.
 const NAMED_WORKERS_MAX: usize = 10;
 
 pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
@@ -110,7 +112,8 @@ async fn plan_changes(
         items.extend(plan.items);
     }
     let view = api.replica.view();
-    // Dequeue nothing during a shutdown: each call would add the same operations to the spool.
+    // Dequeue obsolete tasks only if the scheduler is not shut down. During a shutdown the dequeue commands wait in the spool, so each
+    // repeated call would add them again.
     if state::read_counters_and_flags(&view).or_stop().shutdown.is_none() {
         for (id, name) in
             find_stored_tasks(&view, call).or_stop()?.into_iter().filter(|(_, name)| !names.contains(name))
@@ -144,8 +147,9 @@ fn find_stored_tasks(view: &impl View, call: &ApplyAppRequest) -> Result<Result<
     Ok(Ok(found))
 }
 
-/// Returns the application's workers that have another version. It reads the stored sessions, because after an election not all workers
-/// have reconnected yet. Any worker can claim a label, so only workers with the right to change the tasks count.
+/// Returns the application's workers whose version differs from `call.version`. It reads the stored sessions instead of the live
+/// connections, because after an election some workers may not have reconnected yet. It ignores workers that lack permission to change the
+/// tasks, because any worker can give itself the application's label.
 fn find_workers_of_other_versions(view: &impl View, call: &ApplyAppRequest) -> Result<Vec<String>, StorageFault> {
     let is_other = |session: &Session| {
         !session.closing
@@ -162,7 +166,7 @@ fn find_workers_of_other_versions(view: &impl View, call: &ApplyAppRequest) -> R
     Ok(others)
 }
 
-/// Proposes commands after they have succeeded on a copy of the tables, so that one wrong task changes none.
+/// Tries the commands on a copy of the tables, and proposes them only if they all succeed. If one task is invalid, no task is changed.
 async fn rehearse_and_propose(api: &CallerApi, items: Vec<CommandWithOrigin>, now: Timestamp) -> Result<(), ApiError> {
     let (view, copies) = (api.replica.view(), items.clone());
     let rehearse = move || {

@@ -1,6 +1,7 @@
 //! Calendars. The leader sets and deletes them; any node can read them.
 //!
-//! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong URL.
+//! If a calendar has a source URL, the leader fetches it before accepting the calendar. A wrong URL is therefore reported to the caller at
+//! once.
 
 use super::tasks::changes::key_reused_error;
 use super::{ApiContext, CallerApi, redact};
@@ -27,9 +28,9 @@ use sched_proto::v1::{
 use sched_worker::executors::on_behalf_of;
 use std::sync::LazyLock;
 
-/// Maximum number of a calendar's users in a reply.
+/// A reply lists at most this many of the tasks that use a calendar.
 const LISTED_CALENDAR_USERS_MAX: usize = 100;
-/// Maximum number of calendar sources that one namespace may fetch at the same time. Each has up to 16 MiB.
+/// Maximum number of calendar sources that one namespace may fetch at the same time. Each source can be up to 16 MiB in size.
 const CONCURRENT_FETCHES_MAX: usize = 4;
 
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
@@ -57,7 +58,8 @@ pub(crate) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result
     build_set_reply(api, &namespace, &name, &reply, warnings)
 }
 
-/// Returns the reply to a change. The calendar may have changed again since.
+/// Builds the reply to `SetCalendar`. The numbers of days and intervals come from the stored calendar, which another call may have changed
+/// in the meantime.
 fn build_set_reply(
     api: &ApiContext,
     namespace: &str,
@@ -78,7 +80,7 @@ fn build_set_reply(
     })
 }
 
-/// Reads the source of a new calendar, on behalf of its caller.
+/// Fetches a new calendar from its source URL, after checking that the caller may use that source.
 async fn fetch_source(
     api: &CallerApi,
     namespace: &str,
@@ -104,7 +106,7 @@ async fn fetch_source(
     Ok(reading.map_err(|problem| status::invalid_field("url", problem))?)
 }
 
-/// Returns the source of a calendar as the caller may see it, if it has one.
+/// Returns the calendar's source, and redacts the parts that the caller may not see. Returns `None` if the calendar has no source.
 fn visible_source(
     view: &impl View,
     access: &Access,

@@ -1,8 +1,8 @@
-//! `ChangeRuns`: retries, cancels or resolves many runs, for all front ends.
+//! `ChangeRuns` retries, cancels or resolves many runs in one call. All front ends use it.
 //!
-//! Each run is a command of its own, so permissions and the audit log are those of the single calls, and one rejected run does not keep
-//! the others from changing. Its request key is derived from the caller's key and the run, not from its place in the list: a repeated call
-//! may find other runs with its filter, and still changes none twice.
+//! Each run is changed by a separate command. Permissions and audit logging therefore work as in a call for a single run, and one rejected
+//! command does not stop the rest. Each command's request key is derived from the caller's key and the run id, not from the run's position
+//! in the list. A repeated call therefore changes no run twice, even if its filter now matches different runs.
 
 use super::tasks::changes;
 use super::{CallerApi, lists};
@@ -15,7 +15,7 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::format_run_id;
 use sched_proto::v1::{self, RunChange};
 
-/// Maximum number of concurrent changes of one call. Concurrent changes share log entries.
+/// Maximum number of runs that one call changes concurrently. Concurrent commands are batched into shared Raft log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
 
 pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) -> Result<v1::ChangeRunsReply, ApiError> {

@@ -33,7 +33,8 @@ pub(crate) fn has_one_message(path: &str) -> bool {
     call.is_none_or(|call| call.length() != ExpectedCallDuration::Stream)
 }
 
-/// Admits a call, and has it answered by `service` or by the leader. `calls` limits the short calls of all services together.
+/// Admits a call, then passes it to `service` or forwards it to the leader. The semaphore `calls` limits the number of concurrent short
+/// calls across all services.
 pub(crate) async fn dispatch(
     api: &ApiContext,
     calls: &Arc<Semaphore>,
@@ -69,7 +70,7 @@ async fn admit_and_route(
     let source = source.with_token_connection(api.auth.flows.shared_connection_for_caller(caller));
     let origin = source.origin();
     let _admitted = match call.length() {
-        // Long calls are limited where they are answered.
+        // Only `Short` and `Slow` calls take a permit here. `Long` calls are limited by the node that handles them.
         ExpectedCallDuration::Short | ExpectedCallDuration::Slow => Some(source.admit(calls).map_err(|problem| {
             api.counters.overloaded.add(1);
             status::overloaded(problem, RETRY_AFTER_MS)
@@ -79,7 +80,7 @@ async fn admit_and_route(
     let elsewhere = match place {
         AnsweredBy::AnyNode => None,
         AnsweredBy::Leader if api.is_leading() => None,
-        // Box the futures of rare steps. That keeps the future of every call small, which is copied several times.
+        // Box the futures of rarely used steps. This function's own future is copied several times for every call, so it should stay small.
         AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
     match elsewhere {
@@ -90,7 +91,7 @@ async fn admit_and_route(
     }
 }
 
-/// Returns the leader to forward the call to, or `None` if this node leads. Waits for an election to end.
+/// Returns the leader to forward the call to, or `None` if this node leads. If an election is in progress, waits for it to end.
 async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>, Status> {
     let this = api.replica.node();
     let mut roles = api.replica.watch_role();
@@ -128,7 +129,7 @@ async fn forward(
     let unknown = |text: String| status::failure(FailureKind::OutcomeUnknown, text);
     let address = leader.client_address;
     let channel = match request.extensions().get::<Call>() {
-        // A worker's stream stays open for long, so it gets its own connection. The shared connection allows only so many streams.
+        // A worker's stream is long-lived, so it gets its own connection. The shared connection allows only a limited number of streams.
         Some(Call::Connect) => api.channels.connect_dedicated(&address),
         Some(Call::Poll) => api.channels.get_for_poll(&address),
         _ => api.channels.get(&address),
@@ -151,7 +152,7 @@ async fn forward(
     }
 }
 
-/// Waits until another node leads.
+/// Waits until a different node becomes the leader.
 async fn wait_for_other_leader(mut roles: watch::Receiver<Role>, address: &str) {
     let other = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.client_address != address);
     if roles.wait_for(other).await.is_err() {

@@ -1,4 +1,4 @@
-//! The groups whose capacity is in use.
+//! Lists the concurrency groups whose capacity is currently in use.
 
 use super::CallerApi;
 use super::lists::{Page, page_size};
@@ -19,14 +19,14 @@ pub(crate) async fn list(api: &CallerApi, call: ListGroupsRequest) -> Result<Lis
     Ok(read_page(&view, &access, after, limit).or_stop())
 }
 
-/// Returns the groups after a key, which is empty in the beginning.
+/// Returns a page of the groups whose keys follow `after`. For the first page, `after` is empty.
 fn read_page(
     view: &impl View,
     access: &Access,
     mut after: Vec<u8>,
     limit: usize,
 ) -> Result<ListGroupsReply, StorageFault> {
-    // Only the caller's namespaces are read, because the cursor shows the last key.
+    // Scan only the caller's namespaces. The cursor contains the last key read, so it would otherwise leak names from other namespaces.
     let ranges = match access.rights.all_namespaces().names() {
         Some(names) => names.iter().map(|name| keys::Group::with(name).all()).collect(),
         None => vec![keys::Group::all()],

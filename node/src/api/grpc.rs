@@ -1,6 +1,6 @@
-//! The gRPC services, and the way of a call to them: authenticator, leader forwarding, service.
+//! The gRPC services, and the steps that each call passes through: authentication, leader forwarding, and the service itself.
 //!
-//! These steps are plain function calls. As layers of a router, each would clone and box the services and futures behind it, for every
+//! These steps are plain function calls. If they were router layers, each layer would clone and box the inner services and futures on every
 //! call.
 
 use super::service::Handlers;
@@ -25,9 +25,9 @@ use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tower::Service as _;
 
-/// Maximum message size of workers: a batch of results with their output tails.
+/// Maximum size of a message to or from a worker. It must fit a batch of results with their output tails.
 const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Retry delay for a worker whose stream is not passed on.
+/// Retry delay for a worker whose stream is rejected because this node already relays too many streams to the leader.
 const RELAY_RETRY_AFTER_MS: u64 = 1000;
 
 /// A gRPC service of the client port.
@@ -56,9 +56,9 @@ impl Service {
 /// How the callers of a service are authenticated.
 #[derive(Clone, Copy)]
 pub(crate) enum AuthMode {
-    /// By the token of each call.
+    /// Each call is authenticated by its token.
     WithToken,
-    /// Only this process can call, as an admin.
+    /// Only this process can call the service, and its calls have admin rights.
     WithinProcess,
 }
 
@@ -66,9 +66,9 @@ pub(crate) enum AuthMode {
 pub(crate) struct GrpcServices {
     api: Arc<ApiContext>,
     callers: AuthMode,
-    /// Limits the short calls of all services together.
+    /// Limits the number of concurrent short calls across all services.
     short: Arc<Semaphore>,
-    /// Limits the streams of workers that this node passes on. Each takes a connection, here and on the leader.
+    /// Limits the number of worker streams that this node relays to the leader. Each stream uses a connection on both nodes.
     relays: Arc<Semaphore>,
     scheduler: SchedulerServer<Handlers>,
     access: AccessServer<Handlers>,
@@ -103,7 +103,7 @@ impl GrpcServices {
         let admitted = |request: Request<Body>| async move {
             let (is_stream, headers) = (request.extensions().get() == Some(&Call::Connect), request.headers());
             if is_stream && !headers.contains_key(WORKER_RELAY_KEY) {
-                // Any node answers the stream of a worker, with a redirect if need be, unless it asks to be passed on.
+                // The worker did not ask to be relayed to the leader, so this node answers the stream itself, with a redirect if necessary.
                 self.call(service, request).await.unwrap_or_else(|never| match never {})
             } else if is_stream && !headers.contains_key(FORWARDED_FOR) {
                 Box::pin(self.relay(request)).await
@@ -124,7 +124,8 @@ impl GrpcServices {
         forwarding::dispatch(&self.api, &self.short, request, |request| self.call(service, request)).await
     }
 
-    /// Forwards the stream of a worker to the leader. It counts against the limit of relays until the leader's response ends.
+    /// Forwards a worker's stream to the leader. The stream counts against this node's limit on forwarded streams until the leader's
+    /// response ends.
     async fn relay(&self, request: Request<Body>) -> Response<Body> {
         let Ok(permit) = self.relays.clone().try_acquire_owned() else {
             let problem = "this node passes on too many workers; let them reach the leader, or raise connections_max";
@@ -148,7 +149,7 @@ impl GrpcServices {
         }
     }
 
-    /// Answers a call that has no connection of its own.
+    /// Passes a gRPC call to the service that its request path names. The call need not arrive on a network connection of its own.
     pub(crate) async fn route(&self, request: Request<Body>) -> Response<Body> {
         match Service::from_path(request.uri().path()) {
             Some(service) => self.handle(service, request).await,

@@ -1,4 +1,4 @@
-//! Who asks for a change, and how a repeated request is recognized.
+//! Identifies the caller who requests a change, and recognizes repeated requests.
 
 use super::ApiContext;
 use crate::auth::{Caller, origin};
@@ -16,7 +16,7 @@ use sched_proto::rpc::Rpc;
 use sched_raft::ProposeError;
 use std::net::IpAddr;
 
-/// Who asks for a change, and under which request key.
+/// The caller who requests a change, and the request key that makes the request safe to repeat.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestContext {
     pub(crate) principal: Principal,
@@ -32,7 +32,7 @@ impl RequestContext {
     /// Takes the request key out of a message.
     ///
     /// # Errors
-    /// The message has no valid request key.
+    /// Fails if the message has no valid request key.
     pub(crate) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
@@ -43,7 +43,7 @@ impl RequestContext {
         })
     }
 
-    /// Returns the context of a call whose reply is not remembered.
+    /// Returns a context without a request key. The reply to such a call is not stored for retries.
     pub(crate) fn without_key(caller: &Caller) -> Self {
         Self { principal: caller.principal, address: caller.address, trace: caller.trace, key: None, content: 0 }
     }
@@ -64,12 +64,12 @@ impl RequestContext {
     /// Returns the reply to an earlier call with the same request key.
     ///
     /// # Errors
-    /// The key was used for another call, or for other content.
+    /// Fails if the key was used for a different call or for a request with different content.
     pub(crate) fn reply_for_repeated_request(&self, view: &impl View, call: Call) -> Result<Option<Reply>, ApiError> {
         Ok(self.stored_reply(view).map(|known| known.into_matching_reply(call, self.content)).transpose()?)
     }
 
-    /// Returns the command as it is proposed.
+    /// Wraps a command with the caller's identity and the request key, ready to be proposed.
     pub(crate) fn to_proposal_item(&self, command: Command) -> CommandWithOrigin {
         CommandWithOrigin {
             request: self.key.clone(),

@@ -1,4 +1,4 @@
-//! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
+//! Paged lists. The number of records read for one page is bounded, even if few records match the filters or are visible to the caller.
 
 use super::reads::{find_run, optional_task, progress, resolve_task};
 use super::tasks::task_filter::Filter;
@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
-/// Maximum number of records read per page, including filtered ones.
+/// Maximum number of records read per page, including records that the filters exclude.
 const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 /// Maximum size of a page in bytes. Large payloads make pages shorter.
 pub(crate) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Time after which a search returns what it has found.
+/// Time limit for a search. After this time, the search returns what it has found so far.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
 /// A search reads at least this many non-matching records before it may time out, so that small clusters always get complete pages.
 const SEARCHED_RECORDS_MIN: usize = 256;
@@ -60,7 +60,7 @@ pub(crate) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Resul
 /// Time limit of a search for records that match a filter.
 pub(crate) struct SearchLimit {
     clock: Arc<Clock>,
-    /// Time since boot.
+    /// The deadline, measured as time since boot.
     until: Duration,
 }
 
@@ -70,7 +70,7 @@ impl SearchLimit {
         Self { clock, until }
     }
 
-    /// Whether the search ends, after it has read this number of records without a match.
+    /// Whether the search must stop. `searched` is the number of non-matching records read so far.
     pub(crate) fn is_exceeded(&self, searched: usize) -> bool {
         searched >= SEARCHED_RECORDS_MIN && self.clock.since_boot() > self.until
     }
@@ -103,7 +103,7 @@ impl<T: prost::Message> Page<T> {
         self.items
     }
 
-    /// Whether the page ends before the next record.
+    /// Whether the page has reached its limit on items, bytes or records read.
     pub(crate) fn is_full(&self) -> bool {
         self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX || self.read >= READS_PER_PAGE_MAX
     }
@@ -111,10 +111,11 @@ impl<T: prost::Message> Page<T> {
 
 // ---- runs ----
 
-/// Position of a run in the list of all runs: due time and id, encoded as in the indexes. A run keeps it when its state changes.
+/// Position of a run in the list of all runs: due time and id, encoded as in the indexes. The position stays the same when the run changes
+/// state.
 type Position = Vec<u8>;
 
-/// Length of a position.
+/// Length of a `Position`, in bytes.
 const POSITION_BYTES: usize = 24;
 
 fn decode_cursor(cursor: &str) -> Result<Position, Status> {
@@ -125,13 +126,13 @@ fn decode_cursor(cursor: &str) -> Result<Position, Status> {
 #[derive(Default)]
 struct RunFilter {
     states: Vec<RunState>,
-    /// Runs that were due at this time or later.
+    /// Selects only runs that were due at this time or later.
     since: Option<Timestamp>,
     /// Runs that were due before this time.
     until: Option<Timestamp>,
-    /// Filter for the tasks of the runs.
+    /// Selects the tasks whose runs are listed.
     tasks: Filter,
-    /// Worker of the newest attempt; empty for any.
+    /// Matches runs whose newest attempt was on this worker. An empty string matches all runs.
     worker: String,
     queue: Option<String>,
     /// Lists the children of this run.
@@ -139,7 +140,8 @@ struct RunFilter {
 }
 
 impl RunFilter {
-    /// Whether child runs are listed. Usually only their parent is, but a filter for a worker or for LOST can match only children.
+    /// Whether the list includes child runs. Usually it shows only their parent. A filter by worker or by the state LOST includes the
+    /// children, because it cannot match a parent.
     fn includes_children(&self) -> bool {
         self.parent.is_some() || !self.worker.is_empty() || self.states == [RunState::Lost]
     }
@@ -153,21 +155,21 @@ impl RunFilter {
             && self.until.is_none_or(|until| run.scheduled_at < until)
     }
 
-    /// Whether a time is before all wanted runs.
+    /// Whether `due` is before the start of the filter's time range.
     fn is_before_range(&self, due: Timestamp) -> bool {
         self.since.is_some_and(|since| due < since)
     }
 }
 
-/// Returns the position of the first run that is due at an instant.
+/// Returns the lowest list position that a run due at `due` can have.
 pub(crate) fn position_at(due: Timestamp) -> Position {
     let (prefix, _) = keys::Unfinished::all();
     let first = RunId::new(TaskId(0), 0);
     Key::Unfinished(due, first).encode().split_off(prefix.len())
 }
 
-/// Returns up to `limit` runs between two positions, those due last first. It reads the indexes that can hold runs in these states (all if
-/// empty), so some of the runs may be in others.
+/// Returns up to `limit` runs between two positions, latest due time first. It reads every index that can contain runs in `states`, or all
+/// indexes if `states` is empty. The result may therefore include runs in other states.
 fn scan_latest_runs(
     view: &impl View,
     states: &[RunState],
@@ -180,7 +182,8 @@ fn scan_latest_runs(
     use RunState::{Assigned, Failed, Finished, Lost, Pending, Running, Terminated};
     let wants = |of: &[RunState]| states.is_empty() || states.iter().any(|state| of.contains(state));
     let meta = state::read_counters_and_flags(view)?;
-    // If pending runs are not wanted, read the small indexes of runs at workers, so that a long backlog cannot hide those runs.
+    // If the filter excludes pending runs, read the small indexes of runs that are assigned to workers. In the index of all unfinished
+    // runs, the assigned runs could be buried in a long backlog of pending runs.
     let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READS_PER_PAGE_MAX as u64;
     let mut found = if only_held && wants(&[Assigned, Running, Lost]) {
         scan_runs_held_by_worker(view, (oldest, below))?
@@ -207,7 +210,8 @@ fn scan_latest_runs(
     Ok(found)
 }
 
-/// Returns the runs between two positions that a worker has, or had when it was lost, and the parents of such runs.
+/// Returns the runs that are assigned to a worker or were lost with their worker, and the parents of such runs. Only runs between the list
+/// positions `oldest` and `below` are included.
 fn scan_runs_held_by_worker(
     view: &impl View,
     (oldest, below): (&[u8], &[u8]),
@@ -290,7 +294,7 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
     }
 }
 
-/// Returns children of a run, in ascending order, from a run number on.
+/// Returns the children of a run in ascending order, starting at the run number `first`.
 fn list_children(
     view: &impl View,
     parent: &Run,
@@ -315,7 +319,8 @@ fn list_children(
     Ok(ListRunsReply { runs: page.items, cursor })
 }
 
-/// Returns runs of one task, in descending order, below a run number. `shown` leaves out those that the caller may not see.
+/// Lists one task's runs by descending run number. Only run numbers less than `below` are included. `shown` returns `None` for runs that
+/// the caller may not see.
 fn list_task_runs(
     view: &impl View,
     task: TaskId,
@@ -361,7 +366,8 @@ fn list_task_runs(
     Ok(ListRunsReply { runs: page.items, cursor })
 }
 
-/// Returns runs of all tasks below a position, those due last first. `shown` leaves out those that the caller may not see.
+/// Lists runs across all tasks, latest due time first. Only runs with a list position less than `below` are included. `shown` returns
+/// `None` for runs that the caller may not see.
 fn list_all_runs(
     view: &impl View,
     filter: &RunFilter,
@@ -428,7 +434,7 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
             continue;
         };
         let spec = state::task(view, op.action.task())?.map(|task| task.spec);
-        // The namespace of a deleted task is unknown.
+        // If the task was deleted, its namespace is unknown, so only callers with access to all namespaces see the operation.
         if spec.as_ref().map_or(access.rights.namespaces.is_any(), |spec| {
             access.can_access_task(view, &spec.namespace, op.action.task()).or_stop()
         }) {
@@ -451,7 +457,7 @@ pub(crate) mod tests {
     use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
     use sched_core::{AttemptToken, CommandWithOrigin, SessionId, Timestamp};
 
-    /// Returns a limit that is over as soon as possible.
+    /// Returns a search limit whose deadline has already passed.
     pub(in crate::api) fn expired_search_limit() -> SearchLimit {
         SearchLimit { clock: Arc::default(), until: Duration::ZERO }
     }
@@ -460,12 +466,12 @@ pub(crate) mod tests {
         RunFilter { states: states.to_vec(), ..RunFilter::default() }
     }
 
-    /// Shows all runs, as an admin sees them.
+    /// Converts a run to its wire form without hiding anything, as for an admin.
     fn show_unredacted(run: &Run, task: &RunTaskInfo) -> Option<v1::Run> {
         Some(to_wire::run(run, task))
     }
 
-    /// Applies a command as an entry of its own.
+    /// Applies a log entry that contains only this command.
     pub(crate) fn apply(tables: &mut MemTables, index: u64, second: i64, command: Command) {
         let now = Timestamp::from_millis(second * 1000);
         for outcome in tables.apply(index, now, vec![CommandWithOrigin::from_leader(command)]).unwrap() {
@@ -481,7 +487,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Returns the access of a viewer.
+    /// Returns the `Access` of a caller who has the viewer role in `namespaces`.
     pub(crate) fn access(namespaces: AllowList) -> Access {
         Access {
             principal: Principal::Token(1),
@@ -495,7 +501,8 @@ pub(crate) mod tests {
         RunId::new(TaskId(task), 1)
     }
 
-    /// The waiting queue has a LOST run until it no longer counts towards limits.
+    /// A LOST run appears in two indexes: the index of lost runs, and the waiting queue. It stays in the waiting queue for as long as it
+    /// counts towards limits.
     #[test]
     fn a_run_in_two_indexes_is_listed_once() {
         let spec = TaskSpec {

@@ -1,4 +1,4 @@
-//! Output of runs. It is read from the worker that has it, through the leader, at the reader's pace.
+//! Streams the output of runs. The leader fetches the output from the worker that stores it, only as fast as the client reads.
 
 use super::CallerApi;
 use super::reads::find_run;
@@ -27,20 +27,22 @@ use tonic::Status;
 
 /// How long a worker waits for more output before it answers.
 const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a worker's reply, in addition to that wait.
+/// Timeout for a worker's reply. It is added to the time that the worker may wait for new output.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a busy or absent worker is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long a reader that follows a running attempt waits for its worker to reconnect: longer than the worker's lease.
+/// If a worker disconnects while a reader is following an attempt's output, the reader waits this long for the worker to reconnect. This is
+/// longer than the worker's lease.
 const WORKER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum size of a tail, which is kept in memory while the output is read.
+/// Maximum number of bytes that a caller can request from the end of the output (`LogsRequest.tail`). These bytes are kept in memory while
+/// the output is read.
 const TAIL_BYTES_MAX: u64 = 1024 * 1024;
 /// Buffered chunks per reader.
 const BUFFERED_CHUNKS_MAX: usize = 4;
 
 type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 
-/// Reads the output of an attempt. `permit` is held until the reader or the output ends.
+/// Reads the output of an attempt. `permit` is held until the reader disconnects or the output ends.
 pub(crate) async fn stream_attempt_output(
     api: CallerApi,
     call: LogsRequest,
@@ -75,7 +77,7 @@ pub(crate) async fn stream_attempt_output(
         };
         tokio::select! {
             result = read => if let Err(status) = result {
-                // The reader may be gone.
+                // Ignore a send error, because the reader may have disconnected.
                 let _ = tx.send(Err(status)).await;
             },
             () = tx.closed() => {}
@@ -86,7 +88,7 @@ pub(crate) async fn stream_attempt_output(
 
 struct Reader {
     api: CallerApi,
-    /// What the caller may see. The authenticator ends the stream when the caller loses the right to it.
+    /// The caller's access rights. The authenticator ends the stream if the caller loses the right to read the output.
     access: Access,
     id: RunId,
     /// Attempt number; 0 means the newest.
@@ -98,7 +100,7 @@ struct Reader {
 /// A chunk of output, from the worker or from the run's record.
 enum OutputPiece {
     Chunk(OutputChunk),
-    /// The worker has no output, or is out of reach. This is what the run's record has of it.
+    /// The output stored in the run's record. It is used if the worker has no output or is unreachable.
     Record {
         output: Bytes,
         /// Whether `output` may be incomplete: it is empty, or only the end of a longer output.
@@ -139,8 +141,8 @@ impl Reader {
         }
     }
 
-    /// Sends the last bytes, then continues if following. If the worker reports the output's size, earlier bytes are skipped. Workers that
-    /// report no size keep little output, so all of it is read.
+    /// Sends the last `bytes` bytes of the output, then keeps sending new output if `follow` is set. If the worker reports the output's
+    /// size, earlier bytes are skipped. Otherwise the whole output is read, which is cheap because such workers keep little output.
     async fn send_tail(&self, bytes: u64) -> Result<(), Status> {
         let attempt = self.wait_for_attempt().await?;
         let (mut offset, mut kept, mut ended) = (0, VecDeque::new(), attempt == 0);
@@ -148,7 +150,8 @@ impl Reader {
         while !ended {
             match self.read(attempt, offset, false).await? {
                 OutputPiece::Chunk(chunk) => {
-                    // Use only the first reported size. Otherwise this loop would never catch up with a run that writes fast.
+                    // Use the output size that the first chunk reports, and ignore later growth. Otherwise this loop would never catch up
+                    // with a run that writes fast.
                     let size = *first_size.get_or_insert(chunk.size);
                     let end = chunk.offset.max(offset).saturating_add(chunk.data.len() as u64);
                     offset = chunk.next_offset.max(end).max(size.saturating_sub(bytes));
@@ -191,7 +194,7 @@ impl Reader {
             line: chunk.line,
             times: chunk.times,
         };
-        // The caller notices when the reader is gone.
+        // Ignore a send error, because `stream_attempt_output` detects a disconnected reader.
         let _ = self.tx.send(Ok(chunk)).await;
     }
 
@@ -205,7 +208,7 @@ impl Reader {
             line: (offset == 0 && !tail_only).into(),
             times: Vec::new(),
         };
-        // The caller notices when the reader is gone.
+        // Ignore a send error, because `stream_attempt_output` detects a disconnected reader.
         let _ = self.tx.send(Ok(chunk)).await;
         Ok(())
     }
@@ -214,7 +217,8 @@ impl Reader {
         find_run(&self.api.replica.view(), &self.access, self.id)
     }
 
-    /// Returns the attempt number, or 0 if there is no attempt and the reader does not follow.
+    /// Returns the number of the attempt to read. If the run has no attempt yet and `follow` is set, this waits for the first attempt.
+    /// Returns 0 if there is no attempt to read.
     async fn wait_for_attempt(&self) -> Result<u32, Status> {
         let watch = self.api.watchers.watch(self.id.task);
         loop {
@@ -234,13 +238,13 @@ impl Reader {
         }
     }
 
-    /// Reads a chunk at an offset. With `wait`, waits until there is one.
+    /// Reads the chunk at `offset`. If `wait` is set, waits until output is available.
     async fn read(&self, attempt: u32, offset: u64, wait: bool) -> Result<OutputPiece, Status> {
         let mut absent = Duration::ZERO;
         loop {
             let run = self.load_run()?;
             let newest = attempt == run.attempts_count;
-            // An attempt has ended if its run no longer has a holder.
+            // An attempt has ended if its run is no longer assigned to a worker session.
             let live = newest && run.state.current_attempt_and_session().is_some();
             let bytes_max = run.output_tail_bytes_max();
             match self.request_output(&run, attempt, offset, wait && live).await {
@@ -281,7 +285,7 @@ impl Reader {
         status::failure(FailureKind::WorkerUnreachable, text)
     }
 
-    /// Waits briefly for a change of the task. New output does not cause one.
+    /// Waits briefly for the task to change. New output does not count as a change.
     async fn wait_for_change(&self) -> Result<(), Status> {
         let watch = self.api.watchers.watch(self.id.task);
         tokio::select! {
@@ -324,7 +328,7 @@ impl Reader {
     }
 }
 
-/// Removes the bytes before an offset from ascending chunks.
+/// Removes all bytes before `offset` from `chunks`, which must be sorted by offset.
 fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
     chunks.retain(|chunk| chunk.offset.saturating_add(chunk.data.len() as u64) > offset);
     if let Some(first) = chunks.front_mut().filter(|first| first.offset < offset) {
@@ -337,7 +341,8 @@ fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
     }
 }
 
-/// Returns the session whose journal has an attempt. The lookup is not by worker name, because another token may use that name by now.
+/// Returns the worker session whose journal contains the attempt. The lookup does not use the worker's name, because a worker with a
+/// different access token may be using that name by now.
 fn find_session_with_output(view: &impl View, run: &Run, attempt: u32) -> Option<SessionId> {
     let journal = Key::Journal(find_attempt(run, attempt)?.journal);
     let id = read_record(view, &journal).or_stop()?;
@@ -352,7 +357,8 @@ fn find_attempt(run: &Run, attempt: u32) -> Option<&Attempt> {
     run.attempts.get(at)
 }
 
-/// Returns the output from the run's record, which has only the tail of the newest attempt: all of it, if it is short.
+/// Returns the output stored in the run's record. The record contains only the end of the newest attempt's output. A short output fits
+/// completely.
 fn piece_from_record(tail: Option<Vec<u8>>, bytes_max: usize) -> OutputPiece {
     let output = Bytes::from(tail.unwrap_or_default());
     let tail_only = output.is_empty() || output.len() >= bytes_max;

@@ -1,6 +1,6 @@
-//! What happened in each minute, and how many starts are expected in those to come.
+//! Per-minute statistics: totals for past minutes, and the expected number of run starts for future minutes.
 //!
-//! The past is a short record for each minute. The future is computed from the schedules on request, and kept for a minute.
+//! Each past minute has a small stored record. The forecast is computed from the schedules on request and cached for a minute.
 
 use super::timeline::{parse_range, upcoming_occurrences};
 use super::{ApiContext, CallerApi};
@@ -23,27 +23,28 @@ use tonic::Status;
 
 /// Maximum number of stored records of past minutes.
 const PAST_MINUTES_MAX: usize = (RETENTION_MS / MINUTE_MS) as usize + 2;
-/// Up to this number of tasks, the forecast reads all of them.
+/// The forecast reads every task if the cluster has at most this many tasks.
 const FULL_SCAN_TASKS_MAX: u64 = 10_000;
-/// Size of the sample that the forecast reads if there are more tasks.
+/// Number of tasks that the forecast samples if there are more than `FULL_SCAN_TASKS_MAX` tasks.
 const SAMPLE_SIZE: u64 = 2000;
-/// Tasks are read in this many interleaved passes, so that the sample is still even if time runs out.
+/// Tasks are read in this many interleaved passes, so that the sample stays evenly distributed if time runs out.
 const SAMPLE_PASSES: usize = 16;
-/// Time limit for reading tasks. The starts of the remaining tasks are estimated.
+/// Time limit for reading tasks for the forecast. For tasks that were not read in time, the number of starts is estimated.
 const FORECAST_TIME_MAX: Duration = Duration::from_millis(200);
-/// A full scan ignores the time limit until it has counted this many starts, so that small clusters get exact figures on a busy machine.
+/// A forecast that reads every task ignores `FORECAST_TIME_MAX` until it has counted this many run starts. This gives small clusters exact
+/// figures even on a busy machine.
 const COUNTED_STARTS_MIN: usize = 200_000;
-/// Starts of one task that are counted one by one. Denser ones are assumed to go on at the same rate.
+/// Maximum number of run starts that are counted individually for one task. Any further starts are extrapolated at the same rate.
 const COUNTED_STARTS_PER_TASK_MAX: usize = 1500;
-/// How long the expected starts are kept.
+/// How long the forecast is cached.
 const FORECAST_TTL: Duration = Duration::from_secs(60);
 
-/// The expected starts, while they are fresh.
+/// Cache for the forecast of run starts.
 #[derive(Default)]
 pub(crate) struct Forecast(Mutex<Option<CachedForecast>>);
 
 struct CachedForecast {
-    /// Time since boot at which it was computed.
+    /// The time at which the forecast was computed, measured since boot.
     at: Duration,
     until: Timestamp,
     ahead: ExpectedStarts,
@@ -78,7 +79,7 @@ pub(crate) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) ->
     })
 }
 
-/// Returns the totals of the minutes that have begun.
+/// Returns the totals for the past minutes and the current minute in the time range.
 fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, StorageFault> {
     let (first, end) = Key::minutes_range(start_of_minute(from), to);
     let mut minutes = Vec::new();
@@ -106,7 +107,8 @@ fn minute_to_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
     }
 }
 
-/// Returns the expected starts, computed at most a minute ago. Further callers wait for the one that computes them.
+/// Returns the forecast of run starts, which is cached for up to a minute. While one caller computes the forecast, other callers wait for
+/// the result.
 async fn cached_expected_starts(api: &ApiContext, now: Timestamp, to: Timestamp) -> Result<ExpectedStarts, Status> {
     let mut kept = api.forecast.0.lock().await;
     let boot = api.clock.since_boot();
@@ -160,7 +162,8 @@ fn compute_expected_starts(
     })
 }
 
-/// Adds the starts of a dense schedule after those that were counted, at the same rate.
+/// Estimates the run starts of a frequent schedule between `last` and `to`, and adds them to `starts`. It assumes the same rate as between
+/// `now` and `last`.
 fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp, to: Timestamp) {
     let counted_ms = last.millis_since(now).max(1);
     let per_minute = (COUNTED_STARTS_PER_TASK_MAX as i64 * MINUTE_MS / counted_ms).max(1).unsigned_abs();
@@ -171,7 +174,7 @@ fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, las
     }
 }
 
-/// Returns all tasks, or if there are too many, an even sample of them by id.
+/// Returns all tasks. If there are too many, returns a sample that is spread evenly over the task ids.
 fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>, StorageFault> {
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let id = keys::Task::parts(key)?;
@@ -187,9 +190,9 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
     let mut tasks: Vec<(TaskId, TaskStatus)> = Vec::new();
     for n in 0..SAMPLE_SIZE {
         let after = tasks.last().map_or(0, |(id, _)| id.0 + 1);
-        // Once the sample is beyond the ids that a restore has skipped, it continues there.
+        // A restore leaves a gap in the task ids. Once the sample has passed the gap, add the size of the gap to each sampled id.
         let skipped = if after > used + 1 { meta.skipped_task_ids } else { 0 };
-        // Ids are far below 2^53, so the product fits.
+        // Task ids are far below 2^53, so `used * n` cannot overflow.
         let first = TaskId((skipped + used * n / SAMPLE_SIZE).max(after));
         let next = view.scan(Table::Status, &Key::Status(first).encode(), &END_KEY, 1)?;
         tasks.extend(next.iter().map(decode).collect::<Result<Vec<_>, StorageFault>>()?);

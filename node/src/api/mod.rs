@@ -42,12 +42,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 use tonic::Status;
 
-/// What the handlers of calls work with. It dereferences to the state that all layers share.
+/// The state that call handlers use. It dereferences to the node state that all layers share.
 pub(crate) struct ApiContext {
     pub(crate) shared: Arc<SharedNodeState>,
     pub(crate) auth: Arc<Authenticator>,
     pub(crate) leadership: Arc<Leadership>,
-    /// Expected starts, for charts.
+    /// Cached forecast of run starts per minute, used for charts.
     forecast: minutes::Forecast,
 }
 
@@ -70,7 +70,7 @@ impl Deref for ApiContext {
     }
 }
 
-/// The API as one authenticated caller uses it, for one call. It dereferences to the [`ApiContext`].
+/// The API context together with the authenticated caller of one call. It dereferences to the [`ApiContext`].
 pub(crate) struct CallerApi {
     api: Arc<ApiContext>,
     caller: Caller,
@@ -85,7 +85,8 @@ impl Deref for CallerApi {
 }
 
 impl CallerApi {
-    /// Waits until this node has applied everything acknowledged before the call, unless the caller takes the tables as they are.
+    /// Waits until this node has applied every change that was acknowledged before the call. Returns at once if the caller accepts stale
+    /// data.
     async fn read_barrier(&self) -> Result<(), Status> {
         if reads_skip_quorum_check() {
             return Ok(());
@@ -101,12 +102,12 @@ impl CallerApi {
         Ok((view, access))
     }
 
-    /// Runs expensive work on another thread, when it is the caller's turn.
+    /// Runs expensive work on another thread. Callers take turns, so the work may have to wait.
     async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
         self.auth.effort.run(self.caller.principal, work).await
     }
 
-    /// Takes the request key out of a message, and returns the context under which its change is proposed.
+    /// Removes the request key from a message, and returns the context for proposing the requested change.
     fn take_request_key(&self, request: &mut impl Rpc) -> Result<RequestContext, Rejection> {
         RequestContext::from_request(&self.caller, request)
     }

@@ -1,4 +1,4 @@
-//! The list of [queues](sched_core::run::queue), and the retry or dismissal of their failed jobs.
+//! Lists [queues](sched_core::run::queue), and retries or dismisses their failed jobs.
 
 use super::CallerApi;
 use super::access::secrets::namespace_or_default;
@@ -27,12 +27,12 @@ pub(crate) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<Lis
     let (view, access) = api.read(Call::ListQueues).await?;
     filter.check_access(&access, Call::ListQueues)?;
     let mut namespaces = filter.namespaces_to_read(&access);
-    // A token for some tasks learns nothing about the others.
+    // Require access to the whole namespace, so that a token limited to certain tasks learns nothing about other tasks.
     namespaces.retain(|name| access.can_access_namespace(name.as_deref().unwrap_or_default()));
     offload(move || read_page(&view, &namespaces, &after, limit).or_stop()).await
 }
 
-/// Returns the queues after a key. The namespace `None` stands for all.
+/// Returns a page of the queues whose keys follow `after`. A `None` in `namespaces` means all namespaces.
 fn read_page(
     view: &impl View,
     namespaces: &[Option<String>],
@@ -79,7 +79,8 @@ fn available_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
     Ok(state::sessions(view)?.into_iter().map(|(_, session)| session).filter(is_available).collect())
 }
 
-/// Returns the keys of a worker's queues in its first namespace, where they are listed even without jobs.
+/// Returns the table keys of the queues that a worker serves. If the worker has several namespaces, only the first is used. The queue list
+/// includes these queues even if they have no jobs.
 fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
     let first = worker.namespaces.names().and_then(|names| names.first());
     let namespace = first.map_or(DEFAULT_NAMESPACE, String::as_str);
@@ -87,7 +88,8 @@ fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
     queues.map(move |name| Key::Queue(namespace, name).encode())
 }
 
-/// Returns the due time of the oldest ready or blocked run, by the key of its queue. An index by queue would cost each job two writes.
+/// Maps each queue's key to the due time of its oldest ready or blocked run. This is computed on demand, because an index by queue would
+/// add two writes per job.
 fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageFault> {
     let mut oldest = BTreeMap::new();
     for run in state::first_waiting_runs(view)? {
@@ -99,7 +101,8 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
     Ok(oldest)
 }
 
-/// Handles `SettleQueue`. Only the first step has the request key.
+/// Handles `SettleQueue`, which retries or dismisses a queue's failed jobs. The work is proposed in steps, and only the first step carries
+/// the request key.
 pub(crate) async fn settle(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let namespace = namespace_or_default(call.namespace);

@@ -1,6 +1,8 @@
-//! Reads of single tasks and runs, and waiting for their end. Reads are linearizable: a quorum first confirms that this node is up to date.
+//! Handlers that read a single task or run, or wait for it to end. Reads are linearizable: a quorum first confirms that this node is up to
+//! date.
 //!
-//! The caller's rights are read from the same tables as the reply. Tasks and runs of other namespaces look like ones that do not exist.
+//! The caller's rights are read from the same tables as the reply. Tasks and runs outside the caller's namespaces are reported as not
+//! found.
 
 use super::tasks::warnings;
 use super::{ApiContext, CallerApi, redact};
@@ -36,7 +38,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-/// Live runs of a task whose progress is part of its explanation.
+/// Maximum number of live runs whose progress is shown when a task is explained.
 const EXPLAINED_RUNS_MAX: usize = 10;
 
 /// Returns the id of an existing task that is given by id or name.
@@ -58,7 +60,8 @@ pub(crate) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, Tas
     task.zip(status).ok_or_else(|| status::not_found(format!("task {id}")))
 }
 
-/// Returns a task in wire form as the caller may see it, with a flag for whether its runs are waiting.
+/// Converts a task to wire form, and redacts what the caller may not see. Sets `waiting` if the task is RUNNING but none of its runs is
+/// assigned to a worker.
 pub(crate) fn task_to_wire(
     view: &impl View,
     access: &Access,
@@ -89,7 +92,8 @@ pub(crate) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
     )
 }
 
-/// Returns a run in wire form. If its worker is silent or absent, its reason says since when. It links to the runs that it needs.
+/// Converts a run to wire form, and adds the ids of the upstream runs that it depends on. If the run's worker is not responding or is
+/// absent, the `reason` field says when contact was lost.
 pub(crate) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
     shown.needs = needed_runs(view, run).or_stop().into_iter().map(to_wire::run_id).collect();
@@ -206,7 +210,7 @@ async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurr
         .await
 }
 
-/// Adds to a task how its pause and calendars affect its next occurrence.
+/// Fills in the fields that show how the task's pause and calendars affect its next occurrence.
 pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFacts) -> v1::Task {
     if let Some(next) = ahead.after_pause {
         task.next_run = Some(to_wire::next_run(next));
@@ -220,11 +224,12 @@ pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
     task
 }
 
-/// Completes the reply to a change with the task's time zone, and with the effect of its pause and calendars on the next run.
+/// Completes the reply after a task was changed. It adds the task's time zone, and shows how the task's pause and calendars affect the next
+/// run.
 pub(crate) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
     let (view, zones, access, id) =
         (api.replica.view(), api.zones.clone(), api.caller.access.clone(), TaskId(reply.id));
-    // The task was changed, even if it is gone by now.
+    // If the task has been deleted meanwhile, return the reply as it is, because the change itself succeeded.
     let Ok(Ok(task)) = offload(move || read_task_with_next_occurrence(&view, &zones, &access, id)).await else {
         return reply;
     };
@@ -267,7 +272,7 @@ pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> 
     let mut timer = pin!(sleep_until(until));
     let mut refused = pin!(wait_for_revocation(api, api.caller.principal, Call::Wait));
     loop {
-        // Enable this before reading the state, so that no change is missed.
+        // Subscribe to changes before reading the state, so that no change is missed.
         let mut changed = pin!(watch.changed());
         changed.as_mut().enable();
         let reply = build_wait_reply(&api.replica.view(), &api.caller, subject)?;

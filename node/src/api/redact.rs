@@ -1,16 +1,16 @@
-//! Hides from viewers the secret values of tasks, runs and calendars.
+//! Hides the secret values in tasks, runs and calendars from callers with the viewer role.
 
 use sched_core::access::{Access, Role};
 use sched_proto::redact::{REDACTED_VALUE, redact, redact_text};
 use sched_proto::v1;
 
-/// Returns a task as the caller may see it.
+/// Hides the task's sensitive values unless the caller may read them.
 pub(crate) fn redact_task(access: &Access, mut task: v1::Task) -> v1::Task {
     task.spec = task.spec.map(|spec| redact_spec(access, spec));
     task
 }
 
-/// Returns a definition as the caller may see it.
+/// Hides the sensitive values in a task definition unless the caller may read them.
 pub(crate) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSpec {
     if !access.rights.can_read_sensitive_values(&spec.namespace) {
         redact(&mut spec);
@@ -31,7 +31,8 @@ pub(crate) fn redact_result(access: &Access, namespace: &str, result: Vec<u8>) -
     if result.is_empty() || access.rights.can_read_sensitive_values(namespace) { result } else { REDACTED_VALUE.into() }
 }
 
-/// Returns the source of a calendar as the caller may see it. The URL of a private calendar is enough to read it.
+/// Hides the URL of a calendar source unless the caller may read sensitive values. Anyone who knows the URL of a private calendar can read
+/// that calendar.
 pub(crate) fn redact_source(access: &Access, namespace: &str, mut source: v1::CalendarSource) -> v1::CalendarSource {
     if !access.rights.can_read_sensitive_values(namespace) {
         redact_text(&mut source.url);

@@ -25,20 +25,20 @@ use tonic::{Request, Response, Status, Streaming};
 /// Implements the gRPC services for clients and workers. Calls arrive here after leader forwarding.
 pub(crate) struct Handlers {
     pub(crate) api: Arc<ApiContext>,
-    /// Limits the calls that last as long as the caller wants.
+    /// Limits the number of concurrent long-lived calls, such as `Wait`, `Watch` and `Logs`.
     pub(crate) long: Pool,
-    /// Allows one backup at a time, because each keeps files on disk that the tables no longer need.
+    /// Allows only one backup at a time, because a running backup prevents obsolete table files from being deleted.
     pub(crate) backups: Arc<Semaphore>,
 }
 
 impl Handlers {
-    /// Splits a request into the API for its caller, and its message.
+    /// Splits a request into a `CallerApi` for the authenticated caller, and the request message.
     pub(crate) fn split<T>(&self, request: Request<T>) -> Result<(CallerApi, T), Status> {
         let (caller, message) = split_request(request)?;
         Ok((CallerApi { api: self.api.clone(), caller }, message))
     }
 
-    /// Admits a call that lasts as long as the caller wants. Each token has a share.
+    /// Takes a permit for a long-lived call, such as `Wait`. Each token may use only a share of the permits.
     pub(crate) fn admit_long_call(&self) -> Result<Permit, Status> {
         self.long.try_take(QuotaKey(origin::current().0)).ok_or_else(|| {
             self.api.counters.overloaded.add(1);
@@ -49,7 +49,8 @@ impl Handlers {
 
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Defines a service. A row is a call that one function answers: `call(Request) = function;`. All other calls follow in full.
+/// Implements a gRPC service. Each row `call(Request) = function;` generates a method that delegates to `function`. All other methods are
+/// written out by hand after the rows.
 macro_rules! serve {
     ($service:ident for $api:ident {
         $($call:ident($request:ident) = $($function:ident)::+;)*
@@ -160,7 +161,8 @@ serve! {
         let mut metadata = request.metadata().clone();
         let (api, call) = self.split(request)?;
         members::change_membership(&api, call).await?;
-        // Another node may lead now, and knows more.
+        // Allow the request for the node list to be forwarded, even if this call was already forwarded once. The leader knows the most
+        // about the nodes, and the change may have made another node the leader.
         metadata.remove(FORWARDED_FOR);
         Ok(Response::new(overview::list_nodes(&self.api, &metadata).await))
     }

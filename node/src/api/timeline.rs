@@ -1,4 +1,5 @@
-//! What tasks did in a range of time, and what they will do. The past comes from the keys of indexes, without reading a run.
+//! The timeline: past runs and upcoming occurrences of tasks in a time range. Past runs are decoded from index keys, without reading the
+//! run records.
 
 use super::CallerApi;
 use super::lists::{SearchLimit, page_size, position_at};
@@ -25,17 +26,17 @@ use std::collections::{HashMap, HashSet};
 
 /// Longest range: a week back and a week ahead.
 const RANGE_MS_MAX: i64 = 14 * 86_400_000;
-/// Index entries read for the past of one reply, from each index. Each is a short key.
+/// Maximum number of entries that one request reads from each index of past runs. Each entry is only a short key.
 const PAST_INDEX_ENTRIES_MAX: usize = 20_000;
-/// Tasks read for one reply, however few match the filter.
+/// Maximum number of tasks read for one reply, including tasks that do not match the filter.
 const TASKS_READ_MAX: usize = 4000;
 /// Maximum number of runs, and of occurrences, per task. A screen could not show more.
 const RUNS_AND_OCCURRENCES_PER_TASK_MAX: usize = 60;
 
-/// Returns the instants of a range.
+/// Converts the start and end of a time range to timestamps.
 ///
 /// # Errors
-/// The range is empty or too long.
+/// Fails if the range is empty or too long.
 pub(crate) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), ApiError> {
     let (from, to) = (from_wire::instant("from", from_unix_ms)?, from_wire::instant("to", to_unix_ms)?);
     match to.millis_since(from) {
@@ -77,18 +78,18 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
     Ok(offload(move || read().or_stop()).await?)
 }
 
-/// Runs in a range, by task, and the tasks that are due there.
+/// The runs in a time range, grouped by task, and the tasks that are due in that range.
 #[derive(Default)]
 struct TimelineRows {
-    /// Tasks in the order in which they are shown if there are too many: those with failures first, then the latest, then those that are
-    /// due, with their keys in the waiting queue.
+    /// Tasks in order of priority, in case not all fit into the reply. Tasks with failures come first, then tasks with the latest runs,
+    /// then tasks that are due. A due task is paired with its key in the waiting queue.
     order: Vec<(TaskId, Option<Vec<u8>>)>,
     rows: HashMap<TaskId, Row>,
-    /// There may be more runs or tasks.
+    /// Whether reading stopped at a limit, so that more runs or tasks may exist.
     more: bool,
-    /// The last key of the waiting queue that was read, if there are more.
+    /// The last key read from the waiting queue. It is set only if more keys may follow.
     last: Option<Vec<u8>>,
-    /// Whether the jobs of one function share a row.
+    /// Whether queue jobs that call the same function share one timeline row.
     merges_jobs: bool,
 }
 
@@ -178,15 +179,15 @@ impl TimelineRows {
             }
         }
         if past.order.len() > INDEX_PAGE_SIZE {
-            // There may be too many tasks to read. Put those with only a first run last, so that one-time jobs do not displace recurring
-            // tasks.
+            // There may be too many tasks to read. If a task has had only its first run, move it to the end of the list, so that one-time
+            // jobs do not displace recurring tasks.
             past.order.sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
         past.merges_jobs = true;
         Ok(past)
     }
 
-    /// Puts tasks first, so that they are found among any number of others.
+    /// Moves `tasks` to the front of `self.order`, so that the limit on tasks per reply does not cut them off.
     fn with_tasks_first(mut self, tasks: &[TaskId]) -> Self {
         let first: HashSet<TaskId> = tasks.iter().copied().collect();
         let others = self.order.into_iter().filter(|(id, _)| !first.contains(id));
@@ -194,7 +195,7 @@ impl TimelineRows {
         self
     }
 
-    /// Adds the tasks that are due before an instant, from behind a key of the waiting queue on.
+    /// Adds the tasks that are due before `to`. The scan of the waiting queue starts just past the key `after`.
     fn with_due_tasks(mut self, view: &impl View, to: Timestamp, after: &[u8]) -> Result<Self, StorageFault> {
         let (mut first, end) = Key::waiting_range_until(to.plus_millis(-1));
         if !after.is_empty() {
@@ -287,8 +288,8 @@ fn build_reply(
     Ok(TimelineReply { tasks, more: past.more, cursor: last.map(|key| encode_cursor(&(0, key))).unwrap_or_default() })
 }
 
-/// Returns the occurrences of a task in a range that no calendar closes, and whether there are more than `most`. A schedule that cannot be
-/// compiled, for example because its time zone is missing, has none.
+/// Returns up to `most` occurrences of a task in `range`, and whether more exist. Occurrences that a calendar excludes are left out. The
+/// list is empty if the schedule cannot be compiled, for example because its time zone is missing.
 pub(crate) fn upcoming_occurrences(
     zones: &SystemZones,
     calendars: &Calendars,

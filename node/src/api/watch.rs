@@ -1,7 +1,7 @@
-//! Changes of tasks and runs as they happen, from this node's own tables.
+//! Streams changes to tasks and runs as they happen, using this node's own tables.
 //!
-//! An event names what has changed, and the record is read when the event is sent. So a watcher always gets the newest state, and several
-//! changes of one record may show the same.
+//! An event only identifies the record that changed. The record is read when the event is sent. A watcher therefore always gets the newest
+//! state, and several events for one record may show the same state.
 
 use super::CallerApi;
 use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_to_wire};
@@ -25,19 +25,19 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// Events read at once.
+/// Maximum number of events that are read in one batch.
 const EVENTS_PER_BATCH_MAX: usize = 256;
-/// Interval of empty events on an idle stream, because proxies close silent connections.
+/// An idle stream sends an empty event at this interval, because proxies close silent connections.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
-/// How long a node may need to catch up with the one on which a watcher stopped.
+/// How long to wait for this node to catch up when a watcher resumes from an event that it received from another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a watcher has asked for.
+/// Selects the events that a watcher has asked for.
 struct Filter {
     task: Option<TaskId>,
-    /// Tasks that the changes are about.
+    /// Only changes to tasks that match this filter are sent.
     tasks: task_filter::Filter,
-    /// Empty for all.
+    /// The kinds of events to send. An empty list means all kinds.
     kinds: Vec<WatchKind>,
 }
 
@@ -46,12 +46,12 @@ struct Watcher {
     filter: Filter,
     /// The position after the last event that was sent.
     place: EventId,
-    /// Nothing was sent yet.
+    /// True until the first event is sent.
     is_first: bool,
     _permit: Permit,
 }
 
-/// Returns the events after the one that the caller has. `permit` is held until the stream ends.
+/// Streams the events that follow the event id `call.after`. `permit` is held until the stream ends.
 pub(crate) async fn stream_events(
     api: CallerApi,
     call: WatchRequest,
@@ -79,7 +79,8 @@ pub(crate) async fn stream_events(
         }
     }
     if let Some(place) = place {
-        // If this node does not reach the event in time, the watcher gets a reset: the id may be from another cluster.
+        // Wait only for a limited time, because the event id may come from another cluster. If this node does not reach that id in time,
+        // the watcher gets a reset event.
         let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(place)).await;
     }
     let watcher = Watcher {
@@ -100,7 +101,7 @@ pub(crate) async fn stream_events(
 }
 
 impl Watcher {
-    /// Returns the next events. Waits for one, but at most until the next heartbeat.
+    /// Waits for the next events and returns them. If the heartbeat interval passes first, returns an empty event.
     async fn next_events(&mut self) -> Result<Vec<WatchEvent>, Status> {
         if std::mem::take(&mut self.is_first) {
             // Begin with an empty event, so that the client has an id to resume from even if nothing happens for a long time.
@@ -126,7 +127,7 @@ impl Watcher {
                 return Ok(events);
             }
             if upto < newest {
-                // None of this batch was wanted, and there are more already.
+                // No event in this batch matched the filter, but more events are ready, so read on without waiting.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -139,7 +140,7 @@ impl Watcher {
         }
     }
 
-    /// Returns those of the changes that the caller has asked for and may see.
+    /// Returns events for the changes that match the caller's filter and that the caller may see.
     fn visible_events(&self, changes: &[(EventId, Change)]) -> Result<Vec<WatchEvent>, Status> {
         if changes.is_empty() {
             return Ok(Vec::new());
@@ -175,7 +176,8 @@ impl Filter {
         }
         let id = change.task();
         let known = state::task(view, id).or_stop().zip(state::read_task_status(view, id).or_stop());
-        // The namespace and the labels of a deleted task are unknown.
+        // The namespace and labels of a deleted task are unknown. Its events therefore go only to callers who may see all namespaces and do
+        // not filter by namespace or labels.
         let is_open = access.rights.namespaces.is_any() && self.tasks.matches_all();
         let gone = |run: u64| is_open.then_some(Event::Gone(WatchGone { task: id.0, run }));
         let Some((task, status)) = known else {

@@ -20,12 +20,12 @@ const GRPC_CONTENT_TYPE: &str = "application/grpc";
 /// Browser header that tells which site's page sent a request.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
-/// Names of this node that a request may use, besides IP addresses and `localhost`.
+/// Host names under which a request may address this node, in addition to IP addresses and `localhost`.
 #[derive(Clone, Debug)]
 pub(crate) struct AllowedHosts(Vec<String>);
 
 impl AllowedHosts {
-    /// Returns the configured names of this node.
+    /// Returns the host names that are configured for this node.
     pub(crate) fn new(config: &Config) -> Self {
         let advertised = config.advertise.rsplit_once(':').map(|(host, _)| host);
         let names = config.web_names.iter().map(String::as_str).chain(advertised);
@@ -109,8 +109,9 @@ fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
         || by_fetch.map(|site| site.as_bytes()).any(|site| !matches!(site, b"same-origin" | b"none"))
 }
 
-/// Whether a browser opens a page of the dashboard. Links in notifications and chats work, because such a request changes nothing, and the
-/// other site cannot read the page. The return from an identity provider has its own proof, `state`.
+/// Whether the request is a browser navigating to a dashboard page. Other sites may cause such requests, so that links in notifications and
+/// chats work. This is safe because the request changes nothing and the other site cannot read the page. The redirect back from an identity
+/// provider is protected separately, by its `state` parameter.
 fn is_page_navigation(request: &request::Parts) -> bool {
     let has = |name: &str, value: &str| request.headers.get(name).is_some_and(|given| given == value);
     let path = request.uri.path();

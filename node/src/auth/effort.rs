@@ -1,5 +1,5 @@
-//! Limits work that grows with a request: parsing, regular expressions, schedules. It runs on other threads than the calls, a few
-//! computations at a time, and callers take turns.
+//! Limits work whose cost grows with the size of a request: parsing, regular expressions and schedules. This work runs on separate threads.
+//! Only a few computations run at a time, and callers take turns.
 
 use super::fair_semaphore::FairSemaphore;
 use crate::offload::offload;
@@ -14,13 +14,13 @@ use tonic::Status;
 
 /// Maximum number of computations that run at the same time.
 const THREADS_MAX: usize = 4;
-/// Time after which work on a list lets other callers go first.
+/// How long one caller may work through a list of items before other callers get a turn.
 const TIME_SLICE: Duration = Duration::from_millis(20);
-/// Memory for all bodies that are parsed, or whose requests are being answered.
+/// Total memory budget for request bodies. A body counts while it is being parsed and until its request is answered.
 const MEMORY_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Smaller amounts are not counted, so that large requests cannot keep small ones out.
+/// Reservations below this size do not count against the memory budget, so that large requests cannot block small requests.
 const COUNTED_MEMORY_BYTES_MIN: usize = 64 * 1024;
-/// Retry delay when there is no memory.
+/// Retry delay for requests that are rejected because the memory budget is used up.
 const RETRY_AFTER_MS: u64 = 500;
 
 /// Limits the threads and the memory that expensive requests use.
@@ -36,10 +36,10 @@ impl Default for WorkLimiter {
 }
 
 impl WorkLimiter {
-    /// Does work for a caller when it has its turn.
+    /// Waits for the caller's turn, then runs `work` on another thread.
     ///
     /// # Errors
-    /// The work panicked.
+    /// Fails if `work` panics.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         caller: Principal,
@@ -51,17 +51,17 @@ impl WorkLimiter {
         };
         let permit = FairSemaphore::acquire_owned(self.threads.clone(), flow).await;
         offload(move || {
-            // The work continues if its caller gives up.
+            // Hold the permit inside the closure, because the work keeps running even if the call is cancelled.
             let _held = permit;
             work()
         })
         .await
     }
 
-    /// Does work for each item of a list, in as many turns as it takes. Returns the results in order.
+    /// Runs `work` on each item, and returns the results in order. Other callers get a turn after each time slice.
     ///
     /// # Errors
-    /// The work panicked.
+    /// Fails if `work` panics.
     pub(crate) async fn run_each<I: Send + 'static, T: Send + 'static>(
         &self,
         caller: Principal,
@@ -85,10 +85,10 @@ impl WorkLimiter {
         Ok(done)
     }
 
-    /// Reserves memory until the result is dropped.
+    /// Reserves `bytes` of the memory budget until the returned permit is dropped.
     ///
     /// # Errors
-    /// Other requests have reserved too much of the memory.
+    /// Fails if other requests have already reserved too much of the budget.
     pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         let counted = if bytes < COUNTED_MEMORY_BYTES_MIN { 0 } else { bytes };
         let counted = u32::try_from(counted).unwrap_or(u32::MAX);

@@ -1,8 +1,8 @@
 //! A semaphore that gives its permits to the waiting clients in turn.
 //!
-//! The runtime executes tasks first come, first served. When thousands of calls arrive together, a single call of another client would wait
-//! until all of them are authenticated, decoded and checked, and so would the workers. So only a few calls at a time do this work. The
-//! others wait for a permit, which costs next to nothing.
+//! The runtime executes tasks first come, first served. If one client sent thousands of calls at once, other clients and workers would have
+//! to wait until all of these calls were authenticated, decoded and checked. To prevent that, only a few calls do this work at a time. The
+//! remaining calls wait for a permit, which costs next to nothing.
 
 use parking_lot::Mutex;
 use sched_raft::{CommandOrigin, FairQueue, Ticket};
@@ -11,7 +11,8 @@ use std::ops::Deref;
 use std::pin::Pin;
 use tokio::sync::oneshot;
 
-/// Calls that the authenticator works on at once. A few are enough: a call computes for only microseconds before it waits for the log.
+/// Number of calls that the authenticator processes concurrently. A few are enough: a call computes for only microseconds before it waits
+/// for the log.
 const PERMITS_DEFAULT: usize = 16;
 
 /// A semaphore that shares its permits fairly.
@@ -20,7 +21,7 @@ pub(crate) struct FairSemaphore {
 }
 
 struct State {
-    /// Free permits; 0 while calls wait.
+    /// Number of free permits. It is 0 whenever a call is waiting.
     free: usize,
     waiting: FairQueue<CommandOrigin, oneshot::Sender<()>>,
 }
@@ -42,7 +43,7 @@ impl FairSemaphore {
         Self::acquire_owned(self, flow).await
     }
 
-    /// Waits for a permit that lives as long as `this` can.
+    /// Waits for a permit. The permit stores `this`, so passing an `Arc` gives a permit that borrows nothing.
     pub(crate) async fn acquire_owned<S: Deref<Target = Self>>(this: S, flow: CommandOrigin) -> Permit<S> {
         let (ticket, granted) = {
             let mut state = this.state.lock();
@@ -62,14 +63,14 @@ impl FairSemaphore {
     }
 }
 
-/// A permit, or a place in the queue for one.
+/// Either a granted permit or a place in the queue of callers that wait for a permit.
 pub(crate) struct Permit<S: Deref<Target = FairSemaphore>> {
     semaphore: S,
     ticket: Option<Ticket>,
 }
 
 impl<S: Deref<Target = FairSemaphore>> Permit<S> {
-    /// Runs a call. Gives the permit back when the call waits for the first time, for example for the log.
+    /// Runs `call`, and releases the permit as soon as the call first has to wait, for example for the Raft log.
     pub(crate) async fn hold_for_first_poll<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
         let mut permit = Some(self);
         poll_fn(|cx| {
@@ -93,7 +94,8 @@ impl<S: Deref<Target = FairSemaphore>> Drop for Permit<S> {
             return;
         };
         drop(state);
-        // If the next waiter was just cancelled, dropping its `Permit` passes the permit on.
+        // Ignore a send error. It means that the next waiter was just cancelled, and dropping that waiter's `Permit` wakes the waiter after
+        // it.
         let _ = next.send(());
     }
 }

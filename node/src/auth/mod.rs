@@ -1,12 +1,15 @@
 //! The authenticator identifies the caller of each request on the client port, and rejects calls that the caller may not make.
 //!
-//! The authenticator looks at this node's own tables, so that wrong calls end early. What counts is decided later: `apply` decides about
-//! each command at its place in the log, and each read on the tables that it reads ([`Caller::authorize`]). So a revocation holds from its
-//! acknowledgement on, also on a node that lags behind. Calls that last long are checked again and again ([`wait_for_revocation`]).
+//! The authenticator uses this node's own tables to reject forbidden calls early. The authoritative check comes later: `apply` authorizes
+//! each command at its position in the log, and each read is authorized against the tables that it reads ([`Caller::authorize`]). A
+//! revocation therefore takes effect as soon as it is acknowledged, even on a node that lags behind. Long-lived calls are rechecked
+//! regularly ([`wait_for_revocation`]).
 //!
-//! A follower forwards a call with the caller's token, and the leader checks it like any other. There is no identity header to forge, and
-//! what a forwarded call says of its origin counts only on the connection of a member. Calls that a member makes itself need no valid
-//! token: its node key has proved who it is, and after a change of the cluster key the members get the new one at different times.
+//! A follower forwards a call with the caller's token, and the leader checks it like any other call. There is no identity header to forge.
+//! Headers that state a call's origin are trusted only on a connection from a cluster member.
+//!
+//! A member's own calls need no valid token, because its node key already proves its identity. This matters when the cluster key changes,
+//! because members receive the new key at different times.
 
 pub(crate) mod cross_site;
 pub(crate) mod effort;
@@ -53,19 +56,19 @@ use usage::UsageLog;
 
 /// Paths that need no token. They reveal nothing secret.
 const PUBLIC_PATHS: [&str; 3] = ["/livez", "/readyz", "/trust"];
-/// How long a follower waits for newer tables before it rejects a token that it does not know.
+/// How long a follower waits to catch up with the leader before it rejects an unknown access token.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Interval at which the right to a long call is checked: tokens also expire, and a snapshot replaces tables without a notice. Calls end
-/// within 5 s of a revocation.
+/// Interval at which the caller of a long-lived call is authorized again. Polling is needed because no notification is sent when a token
+/// expires or a snapshot replaces the tables. Calls end within 5 s of a revocation.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// Size of the map of connections by token at which unused entries are removed.
+/// Unused entries are removed from `ConnectionsByToken` once it has this many entries.
 const TOKEN_CONNECTIONS_CLEANUP_THRESHOLD: usize = 1024;
 
-/// Who has made a call. Each request on the client port has it in its extensions.
+/// The authenticated caller. Every request on the client port carries this value in its extensions.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) principal: Principal,
-    /// What the caller could do when the call arrived, according to this node's tables.
+    /// The caller's rights at the time the call arrived, according to this node's tables.
     pub(crate) access: Access,
     pub(crate) address: Option<IpAddr>,
     /// Trace to which the call belongs.
@@ -73,15 +76,15 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Returns a caller without an address and a trace.
+    /// Returns a caller that has neither a network address nor a trace context.
     pub(crate) fn from_access(access: Access) -> Self {
         Self { principal: access.principal, access, address: None, trace: None }
     }
 
-    /// Returns what the caller may do according to the tables that a call reads.
+    /// Checks against the tables in `view` that the caller may make `call`, and returns the caller's rights.
     ///
     /// # Errors
-    /// The token was revoked or has expired meanwhile.
+    /// Fails if the token was revoked or has expired since the call arrived.
     pub(crate) fn authorize(&self, view: &impl View, call: Call) -> Result<Access, Status> {
         check_permission(view, self.principal, call).map_err(|refusal| status::from_reject(&refusal))
     }
@@ -97,12 +100,13 @@ fn unauthenticated(problem: impl Into<String>) -> Rejection {
     Rejection::Unauthenticated { problem: problem.into() }
 }
 
-/// What the authenticator remembers between calls. It is lost with the process.
+/// The state that the authenticator keeps between calls. It exists only in memory.
 pub(crate) struct Authenticator {
     pub(crate) shared: Arc<SharedNodeState>,
     notes: Mutex<UsageLog>,
     rates: Mutex<RateLimiter>,
-    /// Requests of the HTTP API that change something. Each node counts them, also those that never become a call.
+    /// Rate limiter for HTTP API requests that change something. Every node counts the requests that it receives, even if they never lead
+    /// to a gRPC call.
     requests: Mutex<RateLimiter>,
     pub(crate) effort: WorkLimiter,
     pub(crate) flows: ConnectionsByToken,
@@ -123,13 +127,13 @@ impl Authenticator {
         }
     }
 
-    /// Returns what happened on this node since the last report.
+    /// Returns the token uses and rejected calls that this node has recorded since its last report.
     pub(crate) fn usage(&self) -> MutexGuard<'_, UsageLog> {
         self.notes.lock()
     }
 }
 
-/// Calls in progress of each token, whatever connection they came on.
+/// Maps each token id to a virtual connection, which counts the token's calls in progress across all real connections.
 #[derive(Default)]
 pub(crate) struct ConnectionsByToken(Mutex<HashMap<u64, Weak<Connection>>>);
 
@@ -155,25 +159,26 @@ impl ConnectionsByToken {
 /// A caller whose token is valid.
 struct Identity {
     access: Access,
-    /// The record of the token, unless it is an admin token.
+    /// The token's stored record, or `None` for an admin token.
     token: Option<AccessToken>,
 }
 
-/// Authenticates the holder of a token, given as text or as the value of `authorization`.
+/// Authenticates the holder of a token. `bearer` is either the bare token or the value of an `authorization` header.
 ///
 /// # Errors
-/// The token is damaged, unknown, revoked or expired.
+/// Fails if the token is malformed, unknown, revoked or expired.
 pub(crate) fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Access, Status> {
     let known = parse_bearer(bearer).and_then(|token| identify(&shared.replica.shared_view(), &shared.keys, &token));
     known.map(|known| known.access).map_err(|refusal| status::from_reject(&refusal))
 }
 
-/// Authenticates the caller of the HTTP API or the dashboard before the body of its request is read, and returns what it may do. The
-/// authenticator checks each call itself. `calls` are those that the request leads to. A request for a change needs the right to all of
-/// them, and counts against the token's rate.
+/// Authenticates a request to the HTTP API or the dashboard before its body is read, and returns the caller's rights. `calls` lists the
+/// calls that the request will make. Each call is also checked when it is made. A request that changes something needs permission for all
+/// `calls`, and counts against the token's rate limit.
 ///
 /// # Errors
-/// There is no token, or it is damaged, unknown, revoked or expired. It may not make the change, or not yet.
+/// Fails if the token is missing, malformed, unknown, revoked or expired. Also fails if the token may not make the change or has exceeded
+/// its rate limit.
 pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
     let sender = RequestSender {
@@ -238,7 +243,7 @@ fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Re
     Ok(Identity { access, token: record })
 }
 
-/// Returns the principal of an admin token, which every holder of a valid cluster key can compute.
+/// Returns the principal that an admin token stands for. Anyone who has a valid cluster key can derive an admin token from it.
 fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Rejection> {
     let newest_first = keys.all_cluster_keys().into_iter().rev();
     let mut keys = newest_first.map(|(_, key)| key);
@@ -258,7 +263,7 @@ fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Princ
     }
 }
 
-/// Returns a call that this node makes itself, with the rights of all who have the cluster key.
+/// Builds a request for a call that this node makes itself. The request carries the admin token, which is derived from the cluster key.
 pub(crate) fn internal_request<T>(shared: &SharedNodeState, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let token = shared.keys.admin_token().to_authorization();
@@ -269,7 +274,7 @@ pub(crate) fn internal_request<T>(shared: &SharedNodeState, message: T) -> tonic
 /// Splits a request into its caller and its message.
 ///
 /// # Errors
-/// The request has not passed the authenticator, which never happens.
+/// Fails if the request has not passed through the authenticator, which would be a bug.
 pub(crate) fn split_request<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status> {
     let (_, mut extensions, message) = request.into_parts();
     let caller = extensions.remove::<Caller>();
@@ -277,7 +282,7 @@ pub(crate) fn split_request<T>(request: tonic::Request<T>) -> Result<(Caller, T)
     Ok((caller, message))
 }
 
-/// Adds the authenticator to routes: all of them need a token, except for [`PUBLIC_PATHS`].
+/// Adds authentication to `routes`. Every route then needs an access token, except for [`PUBLIC_PATHS`].
 pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) -> Router {
     async fn authentication_middleware(
         State(auth): State<Arc<Authenticator>>,
@@ -290,7 +295,7 @@ pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) 
     routes.route_layer(middleware::from_fn_with_state(auth.clone(), authentication_middleware))
 }
 
-/// Adds an admin as the caller to a request that this process has made.
+/// Marks a request from within this process as coming from an admin.
 pub(crate) fn attach_internal_admin_caller(
     shared: &SharedNodeState,
     request: &mut Request<Body>,
@@ -303,19 +308,19 @@ pub(crate) fn attach_internal_admin_caller(
     Ok(())
 }
 
-/// Returns this node as a caller, with the rights of all who have the cluster key.
+/// Returns a `Caller` that represents this node. It has the same rights as a holder of the cluster key.
 pub(crate) fn internal_caller(shared: &SharedNodeState) -> Result<Caller, Rejection> {
     let access = cluster_key_access(&shared.replica.shared_view())?;
     Ok(Caller::from_access(access))
 }
 
-/// Returns the rights of those who have the newest cluster key.
+/// Returns the rights that the newest cluster key grants.
 fn cluster_key_access(view: &impl View) -> Result<Access, Rejection> {
     let epoch = state::read_cluster_key_record(view).or_stop().epoch();
     Access::read(view, Principal::Key { epoch }).or_stop()
 }
 
-/// Returns the call behind a path.
+/// Returns the `Call` that a request path refers to.
 fn call_for_path(path: &str) -> Option<Call> {
     match path {
         "/metrics" => Some(Call::Metrics),
@@ -330,7 +335,7 @@ pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
     next: impl FnOnce(Request<B>) -> F,
 ) -> Response<Body> {
     if PUBLIC_PATHS.contains(&request.uri().path()) {
-        // Boxed, so that the state of all other calls stays small.
+        // Box this future, because storing it inline would enlarge the future of `authenticate_request` for every request.
         return Box::pin(next(request)).await;
     }
     let Some(call) = call_for_path(request.uri().path()) else {
@@ -338,7 +343,7 @@ pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
         return refusal_response(&unknown, is_grpc(request.headers()));
     };
     let sender = resolve_sender(&auth.shared, &mut request);
-    // The caller is not known yet, so fair queuing goes by connection.
+    // The caller is not authenticated yet, so calls are queued per connection instead of per token.
     let origin = CallSource::from_request(request.headers(), request.extensions().get()).origin();
     let permit = auth.working.acquire(origin).await;
     let passed = pin!(admit_and_run(auth, request, next, call, &sender));
@@ -367,10 +372,10 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
             (principal, Some(status), response)
         }
     };
-    // What the authenticator lets through can still be rejected: for a namespace, or by `apply`.
+    // Check the final status, because an authenticated call can still be rejected later, by a namespace check or by `apply`.
     let is_refused =
         status.is_some_and(|status| matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated));
-    // A forwarded call is counted where it arrived first.
+    // Skip forwarded calls, because the node that first received the call records the rejection.
     if is_refused && !sender.is_forwarded {
         auth.usage().record_refusal(principal, sender.address, call);
     }
@@ -381,13 +386,14 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
 struct RequestSender {
     /// Address of the client.
     address: Option<IpAddr>,
-    /// A member has received the request first.
+    /// Whether another cluster member received the request and forwarded it here.
     is_forwarded: bool,
-    /// A member makes the call itself.
+    /// Whether a cluster member makes the call on its own behalf, rather than for a client.
     is_member: bool,
 }
 
-/// Returns where a request comes from, and writes the client's address into its headers. Removes what only members may say.
+/// Determines where a request comes from, and writes the client's address into the request headers. Removes the forwarding headers unless a
+/// cluster member sent the request.
 fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> RequestSender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     let on_member = connection.as_ref().is_some_and(|connection| connection.is_member(shared));
@@ -408,7 +414,8 @@ fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> Requ
     RequestSender { address, is_forwarded: headers.contains_key(FORWARDED_FOR), is_member }
 }
 
-/// Authenticates the caller and checks that it may make the call. An error names the caller, if its token is valid.
+/// Authenticates the caller and checks that it may make the call. If the token is valid but the call is rejected, the error includes the
+/// caller's principal.
 async fn admit(
     auth: &Authenticator,
     headers: &HeaderMap,
@@ -433,12 +440,13 @@ async fn admit(
         principal,
         access: access.for_call(call),
         address: sender.address,
-        // A trace that cannot be read counts as none.
+        // A malformed `traceparent` header is ignored.
         trace: headers.get(TRACEPARENT).and_then(|value| value.to_str().ok()?.parse().ok()),
     })
 }
 
-/// Identifies the caller. A follower's tables may lack the newest tokens and keys, so it brings them up to date before it rejects one.
+/// Identifies the caller. If that fails on a follower, the follower catches up with the leader and tries again, because its tables may lack
+/// the newest tokens and keys.
 async fn identify_retrying_after_catch_up(
     shared: &SharedNodeState,
     token: &Token,
@@ -453,7 +461,8 @@ async fn identify_retrying_after_catch_up(
     if first.is_ok() || shared.is_leading() {
         return first;
     }
-    // Without a quorum, this node's own tables decide. Boxed, so that the state of all other calls stays small.
+    // Try to catch up with the leader. If that fails because there is no quorum, check the token against this node's tables as they are.
+    // The future is boxed so that it does not enlarge the enclosing future, which every call creates.
     let _ = Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier())).await;
     look()
 }
@@ -473,11 +482,12 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
     (code, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response().map(Body::new)
 }
 
-/// Waits until a caller may no longer make a call, and returns the rejection. Checks when access records change, and every few seconds.
+/// Waits until the caller loses permission for a call, and returns the rejection. The permission is checked whenever access records change,
+/// and also every few seconds.
 pub(crate) async fn wait_for_revocation(shared: &SharedNodeState, principal: Principal, call: Call) -> Status {
     let mut changes = shared.watchers.access_changes();
     loop {
-        // Mark the changes as seen before the tables are read, so that none is missed.
+        // Mark the changes as seen before the tables are read, so that no change is missed.
         changes.borrow_and_update();
         if let Err(refusal) = check_permission(&shared.replica.shared_view(), principal, call) {
             return status::from_reject(&refusal);
@@ -487,7 +497,7 @@ pub(crate) async fn wait_for_revocation(shared: &SharedNodeState, principal: Pri
     }
 }
 
-/// Ends the replies to a long call with the rejection once its caller may no longer make it.
+/// Wraps the reply stream of a long-lived call. If the caller loses permission for the call, the stream ends with an error.
 pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     shared: Arc<SharedNodeState>,
     principal: Principal,
@@ -497,7 +507,7 @@ pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     end_stream_on(answers, async move { wait_for_revocation(&shared, principal, call).await })
 }
 
-/// Passes on the items of a stream until `end` completes, whose result is the last one.
+/// Yields the items of a stream until `end` completes, then yields the status from `end` as a final error.
 fn end_stream_on<T: Send + 'static>(
     items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     end: impl Future<Output = Status> + Send + 'static,

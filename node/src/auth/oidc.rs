@@ -1,7 +1,7 @@
 //! The client side of OpenID Connect: discovery, and the code flow with PKCE.
 //!
-//! Nothing is cached. People sign on twice a day, so a node reads the provider's addresses and keys each time, and a change of keys needs
-//! no handling. Errors are messages for the person in front of the browser.
+//! Nothing is cached. People sign on only about twice a day, so a node can fetch the provider's URLs and keys each time. Key rotation
+//! therefore needs no special handling. Errors are messages for the person in front of the browser.
 
 mod id_token;
 
@@ -35,7 +35,7 @@ pub(crate) struct Discovery {
     token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
-/// The values that tie the end of a sign-on to its beginning.
+/// Values that are created when a sign-on starts, and are used to verify that the provider's callback belongs to that sign-on.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Challenge {
     pub(crate) state: String,
@@ -51,7 +51,7 @@ impl Challenge {
     }
 }
 
-/// What a provider says about a person.
+/// A person's identity as reported by the identity provider.
 #[derive(Default)]
 pub(crate) struct Identity {
     pub(crate) subject: String,
@@ -84,9 +84,9 @@ pub(crate) async fn discover(issuer: &str) -> Result<Discovery, String> {
 }
 
 impl Discovery {
-    /// Returns the provider's page at which a sign-on begins.
+    /// Returns the URL of the provider's login page, where a sign-on begins.
     pub(crate) fn authorization_url(&self, provider: &Provider, challenge: &Challenge) -> Result<Url, String> {
-        // Some providers reject a scope that they do not know.
+        // Filter the standard scopes, because some providers reject a scope that they do not know.
         let usual = ["email", "profile", "groups"].into_iter().filter(|scope| match &self.scopes_supported {
             Some(known) => known.iter().any(|known| known == scope),
             None => *scope != "groups",
@@ -107,7 +107,7 @@ impl Discovery {
         Ok(url)
     }
 
-    /// Exchanges a code for the identity of the person who has signed on.
+    /// Exchanges an authorization code for the identity of the person who has signed on.
     pub(crate) async fn identify(
         &self,
         (provider, secret): (&Provider, Option<&str>),
@@ -124,7 +124,8 @@ impl Discovery {
             Identity { subject: claims["sub"].as_str().unwrap_or_default().to_owned(), ..Identity::default() };
         identity.add_claims(&claims, provider);
         if let Some(url) = &self.userinfo_endpoint {
-            // Rules only add rights, so it is safe to continue without these claims.
+            // If the userinfo request fails, continue without its claims. This is safe because sign-on rules only add rights, so missing
+            // claims never grant more access.
             match fetch::<Value>(Method::GET, url, |request| request.bearer_auth(&tokens.access_token)).await {
                 Ok(more) if more["sub"] == claims["sub"] => identity.add_claims(&more, provider),
                 Ok(_) => identity.notes.push("The userinfo endpoint describes another subject.".to_owned()),
@@ -169,7 +170,7 @@ impl Identity {
                     self.notes
                         .push("The claim email counts only with email_verified, or with --trust-email.".to_owned());
                 }
-                // Entra ID does this for a person with more than 200 groups.
+                // Entra ID sends `_claim_names` instead of the groups if a person is in more than 200 groups.
                 "_claim_names" => self
                     .notes
                     .push("The provider has left out claims, probably because there are too many groups.".to_owned()),
@@ -183,7 +184,7 @@ impl Identity {
     /// Adds a claim, flattening arrays and objects. The JSON parser has already limited the depth of the recursion.
     fn add_claim(&mut self, name: &str, value: &Value) {
         match value {
-            // No rule can have such a name.
+            // Skip the claim, because its name is too long for any sign-on rule to refer to it.
             _ if name.len() > sched_core::limits::NAME_BYTES_MAX => {}
             Value::Null => {}
             Value::Array(items) => items.iter().for_each(|item| self.add_claim(name, item)),
@@ -206,7 +207,8 @@ fn is_loopback(url: &Url) -> bool {
     url.host_str().is_some_and(|host| sched_trust::is_loopback(&format!("{host}:0")))
 }
 
-/// Returns the client for an address. It uses the proxy of the environment, except for this machine.
+/// Returns the HTTP client for a URL. The client uses the proxy from the environment variables, unless the URL points to a loopback
+/// address.
 fn client_for(url: &Url) -> Result<Client, String> {
     static CLIENTS: [OnceLock<Result<Client, String>>; 2] = [const { OnceLock::new() }; 2];
     let build = || {

@@ -1,7 +1,7 @@
 //! The origin of a call, used for fair queuing between clients.
 //!
-//! The origin is the caller's token, whatever connections it uses. Callers with the cluster key are told apart by their connections. A
-//! forwarded call keeps the origin from the node that received it.
+//! All calls with the same access token have the same origin, even on different connections. Callers with the cluster key are told apart by
+//! their connections. A forwarded call keeps the origin from the node that received it.
 
 use crate::shared::SharedNodeState;
 use futures::task::AtomicWaker;
@@ -18,16 +18,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 tokio::task_local! {
     static CURRENT_ORIGIN: CommandOrigin;
-    /// Whether the current call reads the tables as they are.
+    /// Whether the current call skips the quorum check, and so may read stale data.
     static READS_SKIP_QUORUM_CHECK: bool;
 }
 
-/// Whether the current call reads the tables as they are, without asking a quorum.
+/// Whether the current call skips the quorum check, and so may read stale data.
 pub(crate) fn reads_skip_quorum_check() -> bool {
     READS_SKIP_QUORUM_CHECK.try_with(|unconfirmed| *unconfirmed).unwrap_or_default()
 }
 
-/// Runs a call that reads the tables as they are, if `unconfirmed` is set.
+/// Runs `call`. If `unconfirmed` is set, its reads skip the quorum check and may return stale data.
 pub(crate) fn with_unconfirmed_reads<F: Future>(unconfirmed: bool, call: F) -> impl Future<Output = F::Output> {
     READS_SKIP_QUORUM_CHECK.scope(unconfirmed, call)
 }
@@ -48,20 +48,21 @@ pub(crate) struct Connection {
     origin: CommandOrigin,
     /// Address of the client.
     address: Option<IpAddr>,
-    /// Unique in this process, in the order of opening.
+    /// Sequence number of the connection. It is unique in this process and increases with each new connection.
     number: u64,
     /// The client's identity, if it has presented the certificate of a node.
     peer: Option<Peer>,
     /// Short calls in progress.
     calls: AtomicUsize,
-    /// Requests without a complete response.
+    /// Number of requests whose response is not complete yet.
     requests: AtomicUsize,
     is_ended: AtomicBool,
     reader: AtomicWaker,
 }
 
 impl Connection {
-    /// Returns a new connection. Its origin starts from the node id, which is random, so origins of different nodes do not collide.
+    /// Returns a new connection. Its origin, the key for fair queuing, is the node id plus a sequence number. Node ids are random, so
+    /// origins from different nodes do not collide.
     pub(crate) fn new(shared: &SharedNodeState, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -74,12 +75,13 @@ impl Connection {
         })
     }
 
-    /// Returns a virtual connection that represents all connections of a token. Its origin is the same on each node.
+    /// Returns a virtual connection that represents all connections that use one token. Its origin, the key for fair queuing, is the same
+    /// on every node.
     pub(crate) fn for_token(id: u64) -> Self {
         Self { origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())), ..Self::default() }
     }
 
-    /// Returns the client's address. A connection within the process has none.
+    /// Returns the client's address, or `None` for a connection within this process.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.address
     }
@@ -88,7 +90,8 @@ impl Connection {
         self.number
     }
 
-    /// Whether a member of the cluster has opened the connection. Only members may say whose calls they forward.
+    /// Whether a member of the cluster has opened the connection. Headers that name the original client of a forwarded call are trusted
+    /// only on such connections.
     pub(crate) fn is_member(&self, shared: &SharedNodeState) -> bool {
         self.peer.is_some_and(|peer| shared.replica.is_member(&peer))
     }
@@ -98,7 +101,7 @@ impl Connection {
         self.requests.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether several requests on the connection have no complete response yet.
+    /// Whether more than one request on this connection is still waiting for its complete response.
     pub(crate) fn has_concurrent_requests(&self) -> bool {
         self.requests.load(Ordering::Relaxed) > 1
     }
@@ -109,14 +112,14 @@ impl Connection {
         self.reader.wake();
     }
 
-    /// Whether the connection was closed. Wakes the reader when that happens later.
+    /// Whether the connection was closed. Also registers the reading task to be woken if the connection is closed later.
     pub(crate) fn poll_closed(&self, cx: &Context<'_>) -> bool {
         self.reader.register(cx.waker());
         self.is_ended.load(Ordering::Acquire)
     }
 }
 
-/// A request in progress, until the end of its response.
+/// Counts a request as in progress on its connection. The guard is held until the response ends.
 #[derive(Debug)]
 pub(crate) struct RequestGuard(Arc<Connection>);
 
@@ -135,11 +138,11 @@ impl Drop for RequestGuard {
 
 /// Source of a call.
 pub(crate) enum CallSource {
-    /// Forwarded by another node, which has admitted it.
+    /// Another node has already admitted the call, and forwarded it to this node.
     Elsewhere(CommandOrigin),
-    /// Received on a connection of this node.
+    /// The call arrived on a direct connection to this node.
     Here(Arc<Connection>),
-    /// Made within this process, without a connection.
+    /// The call was made within this process, without a connection.
     Nowhere,
 }
 
@@ -152,7 +155,7 @@ impl CallSource {
         }
     }
 
-    /// Counts a call for the caller's token instead of its connection.
+    /// Attributes the call to the caller's token instead of its network connection. `flow` is the token's virtual connection.
     pub(crate) fn with_token_connection(self, flow: Option<Arc<Connection>>) -> Self {
         match (self, flow) {
             (Self::Here(_), Some(flow)) => Self::Here(flow),
@@ -168,7 +171,8 @@ impl CallSource {
         }
     }
 
-    /// Admits a call. One client can use at most as many permits as it leaves free, so that others always get some.
+    /// Takes a permit for a call. A client may hold at most as many permits as remain free, so that permits are always left for other
+    /// clients.
     pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<CallPermit, &'static str> {
         let permit = calls.clone().try_acquire_owned();
         let permit = permit.map_err(|_| "too many calls are in progress on this node")?;

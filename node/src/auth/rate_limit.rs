@@ -1,22 +1,22 @@
-//! Limits the calls of a token per second. The leader counts them in its memory, so a new leader begins anew.
+//! Limits the number of calls per second for each token. The leader keeps the counts in memory, so a new leader starts from zero.
 
 use sched_core::Rejection;
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// Calls of the current second, by token.
+/// Counts each token's calls in the current second.
 #[derive(Default)]
 pub(crate) struct RateLimiter {
-    /// Seconds since boot.
+    /// The second that `calls` applies to, counted from boot.
     second: u64,
     calls: HashMap<u64, u32>,
 }
 
 impl RateLimiter {
-    /// Counts a call.
+    /// Counts a call against an access token's rate limit.
     ///
     /// # Errors
-    /// The token has reached its maximum for this second.
+    /// Fails if the token has already made `most` calls in the current second.
     pub(crate) fn try_acquire(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Rejection> {
         if self.second != boot.as_secs() {
             self.second = boot.as_secs();

@@ -1,8 +1,8 @@
-//! Each node reports to the leader its own events: rejected calls and backups for the audit log, tokens that were used, and which cluster
-//! key it has stored.
+//! Sends this node's events to the leader: rejected calls and backups for the audit log, the tokens that were used, and which cluster key
+//! the node has stored.
 //!
-//! Only the leader can write to the log. Rejected calls are collected for a minute, so that a flood of them costs few entries. A node that
-//! stops loses what it has not reported yet.
+//! These reports are needed because only the leader can write to the log. Rejected calls are batched for a minute, so that a flood of calls
+//! produces few log entries. If a node stops, its unreported events are lost.
 
 use crate::auth::{Authenticator, Caller, internal_request};
 use crate::shared::SharedNodeState;
@@ -19,24 +19,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Rejected calls and used tokens.
+/// The calls that this node rejected, and the ids of the access tokens that callers used.
 type UsageReport = (Vec<Refusal>, Vec<u64>);
 
-/// Interval between checks of the cluster keys. It delays the end of a rotation.
+/// Interval at which a node checks whether it has a new cluster key to report. A longer interval makes a key rotation take longer.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reports of rejected calls and used tokens. Rejected calls within it share a line of the audit log.
+/// Interval between reports of rejected calls and used tokens. Rejected calls within one interval share a line in the audit log.
 const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the leader's reply.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports to the leader, whichever node that is, until it is aborted.
+/// Reports this node's rejected calls, used tokens and new cluster keys to the current leader. Runs until it is aborted.
 pub(crate) async fn run(auth: Arc<Authenticator>) {
     let shared = &auth.shared;
     let mut notes = UsageReport::default();
     let mut notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
     loop {
         sleep(KEY_CHECK_INTERVAL).await;
-        // Take new notes only after the previous ones were delivered, so that reports do not pile up while the leader is unreachable.
+        // Start a new usage report only after the previous report was delivered, so that reports do not pile up while the leader is
+        // unreachable.
         if notes == UsageReport::default() && Instant::now() >= notes_at {
             notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
             notes = auth.usage().take();
@@ -60,8 +61,9 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
     }
 }
 
-/// Writes a backup to the audit log, and waits for that. A backup must be possible without a quorum: the wait then ends, and the report is
-/// repeated as long as this node runs. A lost reply can lead to a second line.
+/// Records in the audit log that a backup is being made, and waits for the write. The wait has a timeout, because backups must work without
+/// a quorum. After a timeout, the report is retried in the background for as long as this node runs. If a reply is lost, the backup may be
+/// recorded twice.
 pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller, call: &BackupRequest) {
     let content = match (call.without_key, call.passphrase.is_empty()) {
         (true, _) => "state without cluster key",
@@ -95,7 +97,7 @@ pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller
     }
 }
 
-/// Returns the epoch of the newest cluster key if this node has stored it and the state does not know that.
+/// Returns the epoch of the newest cluster key, if this node has stored the key but is not yet recorded as having it.
 fn unreported_key_epoch(shared: &SharedNodeState) -> Option<u32> {
     let trust = shared.key_record();
     let (epoch, newest) = trust.keys.last_key_value()?;
@@ -122,7 +124,7 @@ async fn send_report_to_leader(shared: &SharedNodeState, report: ReportRequest) 
 /// Records the report of a node.
 ///
 /// # Errors
-/// This node does not lead, or the outcome is unknown.
+/// Fails if this node is not the leader, or if the outcome of the proposal is unknown.
 pub(crate) async fn record_node_report(shared: &SharedNodeState, report: &ReportRequest) -> Result<(), ProposeError> {
     let key = report.key_epoch.map(|epoch| AccessChange::KeyStored { node: NodeId(report.node), epoch });
     let ids: Vec<u64> = report.tokens_used.iter().copied().take(ITEMS_PER_COMMAND_MAX).collect();

@@ -1,7 +1,7 @@
-//! Checks of tasks and their notifications against the rules of namespaces.
+//! Checks tasks and their notifications against namespace rules.
 //!
-//! The leader checks a task when it is submitted or updated, and again at each start, because the rules may be newer. Notifications are
-//! checked whenever one is sent.
+//! The leader checks a task when it is submitted or updated. It checks again whenever a run starts, because the rules may have changed.
+//! Each notification is checked when it is sent.
 
 use reqwest::Url;
 use sched_core::Rejection;
@@ -13,7 +13,8 @@ use sched_proto::{params, redact};
 /// Checks a task before it is accepted.
 ///
 /// # Errors
-/// Names the rule, and what it allows; or a value that a viewer's copy of the task does not have.
+/// Fails if the task breaks a namespace rule. The error names the rule and what it allows. Also fails if the task contains a redaction
+/// placeholder instead of a real value, as in the copy that viewers see.
 pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Rejection> {
     let action = Action::decode(&spec.action.bytes)?;
     redact::check_not_redacted(&action, &spec.policy)?;
@@ -27,10 +28,11 @@ pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Polic
     policy.heartbeat_url.iter().try_for_each(|url| check_url(rules, url))
 }
 
-/// Checks the recipient of a notification. The code that dials a webhook checks the addresses of its host, too.
+/// Checks the recipient of a notification against the namespace rules. For a webhook, the host's IP addresses are also checked later, when
+/// connecting.
 ///
 /// # Errors
-/// Names the rule, and what it allows.
+/// Fails if a rule forbids the recipient. The error names the rule and what it allows.
 pub(crate) fn check_recipient(rules: &NamespaceRules, address: &str) -> Result<(), Rejection> {
     match address.strip_prefix("mailto:") {
         Some(to) => rules.check_recipient(to),
@@ -39,7 +41,8 @@ pub(crate) fn check_recipient(rules: &NamespaceRules, address: &str) -> Result<(
 }
 
 fn check_url(rules: &NamespaceRules, url: &str) -> Result<(), Rejection> {
-    // Only the parser of the HTTP client knows which address `http://0x7f.1` means.
+    // Use the same URL parser as the HTTP client, so that a URL like `http://0x7f.1` is checked as the address that the client would
+    // connect to.
     let url = Url::parse(url).ok();
     rules.check_host(url.as_ref().and_then(Url::host_str).unwrap_or_default())
 }

@@ -1,4 +1,4 @@
-//! What callers did on a node, for the leader's records: rejected calls, and tokens that were used.
+//! Collects rejected calls and token uses on a node until they are reported to the leader.
 
 use sched_core::Timestamp;
 use sched_core::access::{AccessToken, Principal, Refusal, RefusalCounter};
@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// Rejected calls and used tokens since the last report to the leader.
+/// The calls that were rejected and the access tokens that were used since the last report to the leader.
 #[derive(Default)]
 pub(crate) struct UsageLog {
     refusals: RefusalCounter,
@@ -23,7 +23,7 @@ impl UsageLog {
         self.refusals.record(principal, address, call);
     }
 
-    /// Notes the use of a token, unless one is recorded today. So each token costs at most one write a day.
+    /// Records that a token was used, unless its last recorded use is from today. This limits each token to one write per day.
     pub(crate) fn record_token_use(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
         let day = |at: Timestamp| at.as_millis().div_euclid(DAY_MS);
         if token.last_used.map(day) != Some(day(now)) && self.tokens_used.len() < ITEMS_PER_COMMAND_MAX {
@@ -31,7 +31,7 @@ impl UsageLog {
         }
     }
 
-    /// Returns the rejected calls and the tokens used, and begins the next report.
+    /// Returns the rejected calls and the ids of the used tokens, and clears both for the next report.
     pub(crate) fn take(&mut self) -> (Vec<Refusal>, Vec<u64>) {
         let refusals = match self.refusals.take() {
             Some(AccessChange::CallsRefused(refusals)) => refusals,

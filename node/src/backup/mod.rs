@@ -7,8 +7,8 @@
 //! files                  in the order of the manifest: the tables, as in a snapshot
 //! ```
 //!
-//! The copy is a snapshot, so it costs a flush and the time to hash it. While another node is up to date, the leader only relays that
-//! node's copy. A node makes one copy at a time, and sends it at a limited rate.
+//! The copy is a snapshot, so making it only requires flushing the tables and hashing their files. If a follower is up to date, that
+//! follower makes the copy and the leader only relays it. A node makes one copy at a time, and sends it at a limited rate.
 
 pub(crate) mod store;
 pub(crate) mod task;
@@ -34,23 +34,25 @@ use tonic::{Request, Status};
 
 /// First bytes of a backup. The number is the version of the format.
 pub(crate) const MAGIC: &[u8] = b"sched backup 1\n";
-/// Size of the chunks in which a backup is read and sent. Small, because other calls wait while a chunk is encrypted or passed on.
+/// Size of the chunks in which a backup is read and sent. Chunks are small, because other calls wait while a chunk is encrypted or passed
+/// on.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum rate of a backup, so that it does not delay other calls. A million tasks, about 330 MiB, take 5 s.
+/// Maximum transfer rate of a backup, limited so that the backup does not delay other calls. At this rate, backing up a million tasks
+/// (about 330 MiB) takes 5 s.
 const BYTES_PER_SECOND: u32 = 64 << 20;
-/// Maximum lag of a node that makes a copy for the leader.
+/// The leader asks a follower to make a backup only if the follower is at most this many log entries behind.
 const LAG_ENTRIES_MAX: u64 = 1000;
-/// Timeout for another node to begin.
+/// How long the leader waits for a follower to start replying to a backup request.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The head of a backup.
+/// The header of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct BackupHeader {
-    /// Release that has written it.
+    /// Version of the release that wrote the backup.
     pub(crate) release: String,
-    /// Feature level of the cluster. Older releases cannot read the state.
+    /// Feature level of the cluster. Releases that do not support this level cannot read the backup.
     pub(crate) level: u32,
-    /// Time of the state.
+    /// The state machine's time when the backup was made.
     pub(crate) at: Timestamp,
     /// Id of the cluster, in hexadecimal.
     pub(crate) cluster: String,
@@ -58,10 +60,10 @@ pub(crate) struct BackupHeader {
     pub(crate) keys: StoredKeys,
 }
 
-/// The cluster keys in a backup: JSON, a list of epochs and PEM strings.
+/// The cluster keys in a backup, encoded as a JSON list of (epoch, PEM string) pairs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoredKeys {
-    /// They were left out.
+    /// The backup contains no keys.
     None,
     /// Unencrypted.
     Plain(Vec<u8>),
@@ -79,7 +81,7 @@ impl std::fmt::Debug for StoredKeys {
     }
 }
 
-/// The chunks of a backup, and its end.
+/// A stream of backup chunks. The last chunk marks the end of the backup.
 pub(crate) type ChunkStream = Pin<Box<dyn Stream<Item = Result<BackupChunk, Status>> + Send>>;
 
 fn backup_error(problem: impl std::fmt::Display) -> Status {
@@ -87,8 +89,8 @@ fn backup_error(problem: impl std::fmt::Display) -> Status {
     status::failure(FailureKind::Internal, text)
 }
 
-/// Returns a backup. A leader lets another node make it, unless the call was already forwarded. The node that makes it reports it for the
-/// audit log, before it sends the first byte.
+/// Starts a backup and returns its stream of chunks. The leader delegates the backup to a follower if possible, unless the call was already
+/// forwarded. The node that makes the backup reports it to the audit log before sending the first byte.
 pub(crate) async fn open_backup_stream(
     shared: &Arc<SharedNodeState>,
     caller: Caller,
@@ -103,7 +105,7 @@ pub(crate) async fn open_backup_stream(
     }
     let message = call.into_inner();
     let shared = shared.clone();
-    // The reply begins at once, and the copy comes when it is ready.
+    // Create the copy inside the stream, so that the reply can start before the copy is ready.
     let copy = stream::once(async move {
         reporter::report_backup(&shared, &caller, &message).await;
         StateCopy::create(&shared, &message).await.map(StateCopy::into_chunks)
@@ -111,7 +113,7 @@ pub(crate) async fn open_backup_stream(
     Ok(Box::pin(copy.try_flatten()))
 }
 
-/// Asks the members that are up to date, one after the other.
+/// Asks each up-to-date follower in turn to make the backup, and returns the stream from the first that accepts.
 async fn request_from_follower(shared: &SharedNodeState, call: &Request<BackupRequest>) -> Option<ChunkStream> {
     let this = shared.replica.node();
     let is_fit = |member: &Member| {
@@ -138,13 +140,13 @@ async fn request_from_follower(shared: &SharedNodeState, call: &Request<BackupRe
 /// A consistent copy of this node's state.
 struct StateCopy {
     reader: Arc<dyn SnapshotReader>,
-    /// Everything before the files.
+    /// The start of the backup file: magic bytes, header and manifest.
     head: Bytes,
     at: Timestamp,
     node: u64,
 }
 
-/// Position in a copy.
+/// The part of a backup to send next.
 enum StreamPosition {
     Head,
     File { number: usize, offset: u64 },
@@ -153,7 +155,8 @@ enum StreamPosition {
 
 impl StateCopy {
     async fn create(shared: &SharedNodeState, call: &BackupRequest) -> Result<Self, Status> {
-        // With a quorum, the copy has everything that was acknowledged before the call. Without one, it has this node's current state.
+        // Try to catch up, so that the copy contains everything acknowledged before the call. If there is no quorum, copy this node's
+        // current state instead.
         if let Err(error) = shared.replica.read_barrier().await {
             tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
         }
@@ -212,11 +215,11 @@ impl StateCopy {
     }
 }
 
-/// Returns everything before the files.
+/// Encodes the start of a backup file: magic bytes, header and manifest.
 pub(crate) fn encode_preamble(head: &BackupHeader, manifest: &Manifest) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     for part in [codec::encode(Kind::Backup, head), manifest.encode()] {
-        // Records have far less than 4 GiB.
+        // The length always fits, because the header and the manifest are far smaller than 4 GiB.
         let length = u32::try_from(part.len()).unwrap_or(u32::MAX);
         bytes.extend_from_slice(&length.to_le_bytes());
         bytes.extend_from_slice(&part);
@@ -224,7 +227,7 @@ pub(crate) fn encode_preamble(head: &BackupHeader, manifest: &Manifest) -> Vec<u
     bytes
 }
 
-/// Returns the cluster keys as the caller wants them.
+/// Returns the cluster keys in the requested form: omitted, unencrypted, or encrypted with a passphrase.
 async fn export_keys(shared: &SharedNodeState, call: &BackupRequest) -> Result<StoredKeys, Status> {
     if call.without_key {
         return Ok(StoredKeys::None);

@@ -11,20 +11,20 @@ use std::io::Write;
 use std::sync::Arc;
 use tower::BoxError;
 
-/// Start of the address of a bucket.
+/// URL prefix that identifies an S3 bucket.
 pub(crate) const S3_URL_PREFIX: &str = "s3://";
-/// Suffix of the files. Other files in the same place are never deleted.
+/// File name suffix of backups. Pruning never deletes files without this suffix.
 const FILE_SUFFIX: &str = ".backup";
-/// Parts sent at once.
+/// Maximum number of parts of a multipart upload that are sent concurrently.
 const CONCURRENT_PARTS_MAX: usize = 4;
-/// Size of a part. S3 allows 10,000, so a backup can have 156 GiB.
+/// Size of one part of a multipart upload. S3 allows 10,000 parts, so a backup can be up to 156 GiB.
 const PART_BYTES: usize = 16 * 1024 * 1024;
 
-/// A place for the backups of one cluster.
+/// The folder or bucket that stores one cluster's backups.
 pub(super) struct Store {
     store: Arc<dyn ObjectStore>,
     folder: Path,
-    /// Prefix of the names, so that several clusters can share a place.
+    /// File name prefix that identifies the cluster, so that several clusters can share a folder.
     prefix: String,
 }
 
@@ -34,11 +34,11 @@ pub(super) struct Upload {
 }
 
 impl Store {
-    /// Opens `/folder` or `s3://bucket/folder`. Credentials, region and endpoint of a bucket come from the environment of the node, in the
-    /// variables that other programs use, too (`AWS_…`), or from the machine.
+    /// Opens `/folder` or `s3://bucket/folder`. A bucket's credentials, region and endpoint come from the standard `AWS_…` environment
+    /// variables, or from the machine's instance metadata.
     ///
     /// # Errors
-    /// It is neither, or the settings of the bucket are incomplete.
+    /// Fails if `to` is neither an absolute path nor an S3 URL, or if the bucket's settings are incomplete.
     pub(super) fn open(to: &str, cluster: &str) -> Result<Self, BoxError> {
         let prefix = format!("sched-{}-", cluster.get(..8).unwrap_or(cluster));
         let (store, folder): (Arc<dyn ObjectStore>, Path) = if let Some(place) = to.strip_prefix(S3_URL_PREFIX) {
@@ -53,7 +53,7 @@ impl Store {
         Ok(Self { store, folder, prefix })
     }
 
-    /// Returns the name of a backup of this time. Names sort by time.
+    /// Returns the file name for a backup made at `at_ms`. The names sort chronologically.
     pub(super) fn backup_name(&self, at_ms: i64) -> String {
         format!("{}{at_ms:014}{FILE_SUFFIX}", self.prefix)
     }
@@ -61,21 +61,22 @@ impl Store {
     /// Begins to write a backup.
     ///
     /// # Errors
-    /// The store rejects it.
+    /// Fails if the store rejects the upload.
     pub(super) async fn begin_upload(&self, name: &str) -> Result<Upload, BoxError> {
         let upload = self.store.put_multipart(&self.folder.clone().join(name)).await;
         let parts = WriteMultipart::new_with_chunk_size(upload?, PART_BYTES);
         Ok(Upload { parts })
     }
 
-    /// Deletes the oldest backups of this cluster beyond the newest `keep`. Returns their names.
+    /// Keeps this cluster's newest `keep` backups and deletes the rest. Returns the names of the deleted files.
     ///
-    /// `written` is the newest backup. Names that sort after it are from a clock that was ahead. They stay, and do not count.
+    /// `written` is the name of the backup that was just written. Backups whose names sort after it were made while a clock was ahead. They
+    /// are not deleted and do not count towards `keep`.
     ///
     /// # Errors
-    /// The store cannot list or delete them.
+    /// Fails if the backups cannot be listed or deleted.
     pub(super) async fn prune(&self, written: &str, keep: usize) -> Result<Vec<String>, BoxError> {
-        // Only this folder. Subfolders can hold copies of backups, and some cannot be read, like `lost+found`.
+        // Do not list subfolders. They may contain copies of backups, or be unreadable, like `lost+found`.
         let objects = self.store.list_with_delimiter(Some(&self.folder)).await?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         let names = names.filter(|name| *name <= written);
@@ -88,10 +89,10 @@ impl Store {
 }
 
 impl Upload {
-    /// Adds bytes. Waits while too many parts are on their way.
+    /// Appends bytes to the upload. Waits while too many parts are in flight.
     ///
     /// # Errors
-    /// A part was not accepted.
+    /// Fails if the store rejected a part.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), BoxError> {
         self.parts.wait_for_capacity(CONCURRENT_PARTS_MAX).await?;
         self.parts.put(bytes);
@@ -101,13 +102,13 @@ impl Upload {
     /// Completes the backup.
     ///
     /// # Errors
-    /// A part was not accepted. Nothing is left of it.
+    /// Fails if the store rejected a part. No partial backup is left behind.
     pub(super) async fn finish(self) -> Result<(), BoxError> {
         self.parts.finish().await?;
         Ok(())
     }
 
-    /// Removes what was written.
+    /// Cancels the upload and removes the parts that were already written.
     pub(super) async fn abort(self) {
         if let Err(error) = self.parts.abort().await {
             tracing::warn!(%error, "parts of a failed backup were not removed");
@@ -124,10 +125,11 @@ fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
     Ok((Arc::new(store), path))
 }
 
-/// Copies a backup from `BUCKET/FILE`, or the newest one from `BUCKET/FOLDER`. Blocks while it writes.
+/// Downloads the backup `BUCKET/FILE`, or the newest backup in `BUCKET/FOLDER`. Writing to `to` blocks the thread.
 ///
 /// # Errors
-/// The store rejects the request, the folder has no backup or backups of several clusters, or the copy cannot be written.
+/// Fails if the store rejects the request or the copy cannot be written. Also fails if the folder contains no backup, or contains backups
+/// from several clusters.
 pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), BoxError> {
     let (store, mut path) = open_bucket(place)?;
     if !place.ends_with(FILE_SUFFIX) {
@@ -142,7 +144,7 @@ pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), Box
     Ok(())
 }
 
-/// Returns the newest of the scheduled backups in a folder, if all are of one cluster.
+/// Picks the newest scheduled backup from a folder's file names. Fails if there is no backup, or if the backups come from several clusters.
 fn newest_backup<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, String> {
     let mut by_cluster = BTreeMap::new();
     for name in names.filter(|name| name.starts_with("sched-") && name.ends_with(FILE_SUFFIX)) {
@@ -159,7 +161,7 @@ fn newest_backup<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, St
     }
 }
 
-/// Returns the names of the oldest backups beyond the newest `keep`.
+/// Returns the names of the backups to delete so that only the newest `keep` backups remain.
 fn excess_backups(mut names: Vec<String>, prefix: &str, keep: usize) -> Vec<String> {
     names.retain(|name| name.starts_with(prefix) && name.ends_with(FILE_SUFFIX));
     names.sort();

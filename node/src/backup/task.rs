@@ -1,10 +1,10 @@
-//! Scheduled backups: tasks of the queue `sched.node`, which the workers of nodes execute.
+//! Scheduled backups are tasks in the queue `sched.node`. The nodes' built-in workers execute them.
 //!
 //! ```sh
 //! schedcli enqueue --name backup --cron '0 3 * * *' --queue sched.node --payload '{"backup": "s3://bucket/sched", "keep": 7}'
 //! ```
 //!
-//! They have a schedule, tries, notifications and a history like all others.
+//! Like any other task, a backup task has a schedule, retries, notifications and a history.
 
 use super::store::Store;
 use super::{ChunkStream, open_backup_stream};
@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tower::BoxError;
 
-/// Backups kept if the task does not say how many.
+/// Number of backups to keep if the task's payload does not set `keep`.
 const KEEP_DEFAULT: usize = 7;
 
 /// The payload of a backup task.
@@ -38,11 +38,12 @@ struct BackupPayload {
     /// Leaves out the cluster key.
     #[serde(default)]
     without_key: bool,
-    /// File on each node with the passphrase that encrypts the cluster key.
+    /// Path of a file that contains the passphrase for encrypting the cluster key. The file must exist on every node.
     passphrase_file: Option<PathBuf>,
 }
 
-/// Executes the tasks of the cluster itself. The reference is weak, because the services own the worker.
+/// Executes the cluster's own tasks, that is, scheduled backups. The reference is weak to avoid a cycle, because the node's services own
+/// the worker.
 pub(crate) struct ClusterTaskExecutor(pub(crate) Weak<SharedNodeState>);
 
 impl Executor for ClusterTaskExecutor {
@@ -56,7 +57,7 @@ impl Executor for ClusterTaskExecutor {
             let (Some(shared), Action::Worker(work)) = (self.0.upgrade(), &job.action) else {
                 return Outcome::failure("the node is stopping");
             };
-            // Only admins can submit to this queue, and a backup has the cluster key.
+            // A backup contains the cluster key, so accept jobs only from the node queue, to which only admins can submit.
             if work.queue != NODE_QUEUE {
                 return Outcome::failure(format!("a node serves only the queue {NODE_QUEUE}"));
             }
@@ -82,18 +83,18 @@ impl Executor for ClusterTaskExecutor {
     }
 }
 
-/// Makes a backup, then deletes old ones. Returns what was done.
+/// Makes a backup, then deletes old backups. Returns a summary for the run's output.
 async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result<String, BoxError> {
     let request = BackupRequest {
         without_key: order.without_key,
         passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
     };
     let (to, cluster) = (order.backup.clone(), shared.cluster_id());
-    // A folder on a file server that does not answer blocks its thread.
+    // Open the store on another thread, because the call blocks if the folder is on an unresponsive file server.
     let store = offload(move || Store::open(&to, &cluster)).await;
     let store = store.map_err(|status| status.message().to_owned())??;
-    // The oldest names are deleted first, and the clock of this node can be wrong. So names contain the cluster's time. Without a quorum,
-    // this node's tables may be a little behind.
+    // Use the cluster's time in the backup's name, because pruning relies on the time in the name and this node's clock may be wrong. If
+    // there is no quorum, the read barrier fails and the time may be slightly behind.
     let _ = shared.replica.read_barrier().await;
     let now = shared.metadata().now;
     let name = store.backup_name(now.as_millis());
@@ -110,13 +111,13 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
     Ok(text)
 }
 
-/// Returns the passphrase in a file, or an empty one without a file.
+/// Reads the passphrase from `file`. Returns an empty passphrase if `file` is `None`.
 async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     let Some(file) = file else { return Ok(Vec::new()) };
     let read = tokio::fs::read(file).await;
     let read = read.map_err(|e| format!("{}: {e}", file.display()))?;
     match read.trim_ascii_end() {
-        // The cluster key would be stored as it is.
+        // Reject an empty file, because an empty passphrase would leave the cluster key unencrypted.
         [] => Err(format!("{} is empty; expected a passphrase", file.display())),
         passphrase => Ok(passphrase.to_vec()),
     }

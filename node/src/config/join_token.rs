@@ -1,4 +1,4 @@
-//! The join token as a setting.
+//! The type of the `token` setting, with which a new node joins a cluster.
 
 use sched_trust::{Token, TokenError};
 use serde::Deserialize;
@@ -22,15 +22,15 @@ impl fmt::Debug for JoinToken {
 }
 
 impl JoinToken {
-    /// Returns the token.
+    /// Parses the token.
     ///
     /// # Errors
-    /// The string is not a token.
+    /// Fails if the string is not a valid token.
     pub fn parse(&self) -> Result<Token, TokenError> {
         self.0.parse()
     }
 
-    /// Whether the text is empty: a variable can be set but empty.
+    /// Whether the string is blank, as happens if the environment variable is set but empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.trim().is_empty()
     }

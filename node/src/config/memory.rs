@@ -1,4 +1,4 @@
-//! `memory`: how much the caches and write buffers of a node may take.
+//! The `memory` setting, which limits the size of a node's caches and write buffers.
 
 use super::{ConfigError, invalid_setting};
 use sched_storage::StorageOptions;
@@ -8,13 +8,13 @@ use std::path::Path;
 
 /// Default share of the available memory: an eighth. Other nodes and the processes of runs need memory, too.
 const DEFAULT_SHARE_DIVISOR: u64 = 8;
-/// More memory than a node can use, in MiB.
+/// Upper bound for the `memory` setting, in MiB. It is more than any node can use.
 const MIB_MAX: u64 = 1 << 20;
 
-/// Returns the size in bytes, in whole MiB.
+/// Parses the `memory` setting or computes its default. Returns bytes, rounded down to whole MiB.
 ///
 /// # Errors
-/// The value is not a size, or too small or large.
+/// Fails if the value is not a size, or is too small or too large.
 pub(super) fn resolve_memory_bytes(value: Option<String>) -> Result<u64, ConfigError> {
     let (least, most) = (StorageOptions::MEMORY_BYTES_MIN, StorageOptions::MEMORY_BYTES_DEFAULT);
     let Some(value) = value.filter(|value| !value.is_empty()) else {
@@ -34,7 +34,7 @@ fn round_down_to_mib(bytes: u64) -> u64 {
     bytes >> 20 << 20
 }
 
-/// Writes a size the way a source gives it.
+/// Serializes a size in the syntax that settings use, for example `512M`.
 pub(super) fn format_memory_size<S: Serializer>(bytes: &u64, to: S) -> Result<S::Ok, S::Error> {
     to.collect_str(&format_args!("{}M", bytes >> 20))
 }
@@ -49,8 +49,8 @@ fn available_memory() -> Option<u64> {
     Some(limit.unwrap_or(u64::MAX).min(kib << 10))
 }
 
-/// Returns the lowest memory limit of the cgroups that contain this process, of version 1 or 2. `memberships` is the text of
-/// `/proc/self/cgroup`, and `mounted` is the folder of all cgroups.
+/// Returns the lowest memory limit among the cgroups (v1 or v2) that contain this process. `memberships` is the text of
+/// `/proc/self/cgroup`, and `mounted` is the mount point of the cgroup file system.
 fn cgroup_memory_limit(memberships: &str, mounted: &Path) -> Option<u64> {
     let limits = memberships.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
@@ -62,7 +62,8 @@ fn cgroup_memory_limit(memberships: &str, mounted: &Path) -> Option<u64> {
             }
             _ => return None,
         };
-        // A limit also holds for everything below. In a container, the path can be that of the host. Then only the top exists.
+        // Check every ancestor, because a cgroup's limit also applies to its descendants. Inside a container, the path may refer to the
+        // host's hierarchy, in which case only the root folder exists.
         let path = Path::new(path.trim_start_matches('/'));
         let limit = |folder: &Path| -> Option<u64> {
             let text = fs::read_to_string(top.join(folder).join(file)).ok()?;

@@ -1,4 +1,5 @@
-//! Configuration of a node: from the file, then the environment, then flags. It is printed at start.
+//! A node's configuration comes from three sources. Flags override environment variables, which override the file. The configuration is
+//! printed at startup.
 //!
 //! [`Settings`] holds the values of one source. [`Config`] is the result of all sources, checked and with every default filled in.
 
@@ -31,17 +32,20 @@ use std::path::{Path, PathBuf};
 pub(crate) const PORT_DEFAULT: u16 = 7400;
 /// Default port for peers.
 pub(crate) const PEER_PORT_DEFAULT: u16 = 7500;
-/// Default limit of connections. Each costs some tens of KiB.
+/// Default limit on the number of connections. Each connection uses a few tens of KiB.
 const CONNECTION_LIMIT_DEFAULT: u32 = 16_384;
-/// Default limit of calls in progress, below the size of the proposer's queue. A call holds a few copies of a payload of up to 64 KiB.
+/// Default limit on concurrent calls. It is lower than the capacity of the proposer's queue. Each call keeps a few copies of its payload in
+/// memory, and a payload can be up to 64 KiB.
 const CONCURRENT_CALL_LIMIT_DEFAULT: u32 = 4096;
-/// Enough for some write buffers of log and tables, a compaction of the tables of a million tasks, and a day of ended runs.
+/// Default amount of disk space to keep free. It is enough to flush a few write buffers for the log and the tables, compact tables with a
+/// million tasks, and store a day's ended runs.
 const DISK_RESERVE_DEFAULT: &str = "512M";
 /// Upper bound of the disk reserve: more than any disk has.
 const DISK_RESERVE_BYTES_MAX: u64 = 1 << 60;
-/// Bounds of the election timeout. Below them, heartbeats keep a node busy. Above them, a failover takes minutes.
+/// Allowed range for the election timeout. With a shorter timeout, heartbeats would keep a node busy. With a longer timeout, a failover
+/// would take minutes.
 const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 50..=30_000;
-/// Default log filter. Without it, the consensus library logs every step of every election, and the database its whole set-up.
+/// Default log filter. Without it, the consensus library logs every step of every election, and the database logs its whole configuration.
 const LOG_FILTER_DEFAULT: &str = "info,openraft=error,sched_storage::rocks=error";
 /// The effective configuration.
 #[derive(Clone, Debug, Serialize, PartialEq)]
@@ -60,22 +64,22 @@ pub struct Config {
     pub peer_advertise: String,
     /// See [`Settings::web_names`].
     pub web_names: Vec<String>,
-    /// See [`Settings::web_url`], without a slash at the end; empty for none.
+    /// See [`Settings::web_url`]. It has no trailing slash, and is empty if not set.
     pub web_url: String,
     /// See [`Settings::initial_cluster`].
     pub initial_cluster: Vec<String>,
     /// See [`Settings::join`].
     pub join: Vec<String>,
-    /// See [`Settings::stateful_set`]; empty for none.
+    /// See [`Settings::stateful_set`]; empty if not set.
     pub stateful_set: String,
-    /// See [`Settings::cluster_key_file`]; empty for none.
+    /// See [`Settings::cluster_key_file`]; empty if not set.
     pub cluster_key_file: PathBuf,
     /// See [`Settings::token`].
     #[serde(skip)]
     pub token: Option<JoinToken>,
-    /// See [`Settings::tls_cert`]; empty for none.
+    /// See [`Settings::tls_cert`]; empty if not set.
     pub tls_cert: PathBuf,
-    /// See [`Settings::tls_key`]; empty for none.
+    /// See [`Settings::tls_key`]; empty if not set.
     pub tls_key: PathBuf,
     /// See [`Settings::slots`].
     pub slots: u32,
@@ -87,7 +91,7 @@ pub struct Config {
     /// See [`CommonSettings::drain_timeout`].
     #[serde(rename = "drain_timeout", serialize_with = "print::serialize_duration")]
     pub drain_ms: u64,
-    /// See [`CommonSettings::allow_actions`] and what follows it.
+    /// See [`CommonSettings::allow_actions`] and the settings declared after it.
     #[serde(flatten)]
     pub owner: OwnerRules,
     /// See [`Settings::election_timeout`].
@@ -105,13 +109,14 @@ pub struct Config {
     pub connections_max: u32,
     /// See [`Settings::calls_max`].
     pub calls_max: u32,
-    /// See [`CommonSettings::smtp_relay`] and what follows it.
+    /// See [`CommonSettings::smtp_relay`] and the other mail settings.
     #[serde(flatten)]
     pub mail: MailConfig,
-    /// See [`Settings::heartbeat_url`]; empty for none. Anyone who knows it could silence the alarm, so it is not printed.
+    /// See [`Settings::heartbeat_url`]; empty if not set. The URL is never printed, because anyone who knows it could send fake heartbeats
+    /// and so silence the alarm.
     #[serde(skip)]
     pub heartbeat_url: String,
-    /// See [`CommonSettings::otlp_endpoint`]; empty for none.
+    /// See [`CommonSettings::otlp_endpoint`]; empty if not set.
     pub otlp_endpoint: String,
     /// See [`CommonSettings::log`].
     pub log: String,
@@ -119,10 +124,10 @@ pub struct Config {
     pub log_format: LogFormat,
 }
 
-/// Reads a file of settings.
+/// Reads a settings file.
 ///
 /// # Errors
-/// It cannot be read, or has a key that is not known or a value of another type; the message has the line.
+/// Fails if the file cannot be read, or contains an unknown key or a value of the wrong type. The error message names the line.
 pub fn read_file(path: &Path) -> Result<Settings, ConfigError> {
     read_toml(path)
 }
@@ -131,7 +136,7 @@ fn settings_command() -> clap::Command {
     Settings::augment_args(clap::Command::new("schednode"))
 }
 
-/// Returns the configuration as TOML that can be used as a file, each setting below its documentation.
+/// Formats the configuration as a valid TOML settings file, with a documentation comment above each setting.
 pub fn to_toml(config: &Config) -> String {
     print::to_documented_toml(&settings_command(), config)
 }
@@ -141,7 +146,7 @@ pub fn to_json(config: &Config) -> String {
     serde_json::to_string(config).unwrap_or_default()
 }
 
-/// Returns the environment variables that look like a setting but are unknown. Otherwise a typing error would have no message.
+/// Returns the environment variables that look like settings but match no setting, so that typos can be reported.
 pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
     print::find_unknown_variables(&settings_command(), names)
 }
@@ -150,7 +155,7 @@ impl Config {
     /// Checks settings and fills in defaults.
     ///
     /// # Errors
-    /// Names the first setting that is missing or not acceptable, and says what would be accepted.
+    /// Fails at the first missing or invalid setting. The error names the setting and says which values are valid.
     pub fn resolve(settings: Settings) -> Result<Self, ConfigError> {
         let common = settings.common;
         let mail = MailConfig::resolve(&common)?;
@@ -248,7 +253,8 @@ impl Config {
         self.listen.ip().is_loopback() && self.peer_listen.ip().is_loopback() && all.all(|address| is_loopback(address))
     }
 
-    /// Whether only this machine uses the cluster. A proxy can publish one whose addresses are all local.
+    /// Whether the cluster is used only from this machine. The web host names are checked too, because a reverse proxy can expose a cluster
+    /// whose own addresses are all local.
     pub fn is_private(&self) -> bool {
         let host = |url: reqwest::Url| url.host_str().map(str::to_owned);
         let of_url = reqwest::Url::parse(&self.web_url).ok().and_then(host);
@@ -256,17 +262,17 @@ impl Config {
         self.is_local() && hosts.all(|host| is_loopback(&format!("{host}:0")))
     }
 
-    /// Keeps commands away from the node's user id, unless the cluster is this user's own: that of `schednode dev`, or one on this machine
-    /// only.
+    /// Prevents task commands from running under the node's user id. Personal clusters are exempt: a cluster started by `schednode dev`, or
+    /// a cluster used only from this machine.
     ///
     /// # Errors
-    /// The settings allow commands that a node must not run.
+    /// Fails if the settings allow commands that a node must not run.
     pub fn restrict_tasks(&mut self, is_dev: bool) -> Result<(), ConfigError> {
         let is_own = is_dev || self.is_private();
         self.owner.restrict_to_node(rustix::process::geteuid().is_root(), is_own)
     }
 
-    /// Whether the node's worker takes tasks of users.
+    /// Whether the node's built-in worker runs users' tasks.
     pub fn runs_tasks(&self) -> bool {
         self.owner.allow_actions.names().is_none_or(|names| !names.is_empty())
     }
@@ -277,7 +283,7 @@ impl Config {
             .then(|| WebCertificateFiles { certificate: self.tls_cert.clone(), key: self.tls_key.clone() })
     }
 
-    /// Fills in the ports the system chose, when port 0 was asked for.
+    /// Replaces each configured port 0 with the port that the operating system chose.
     pub fn set_bound_addresses(&mut self, listen: SocketAddr, peer_listen: SocketAddr) {
         for (configured, bound, advertised) in [
             (&mut self.listen, listen, &mut self.advertise),
@@ -294,7 +300,8 @@ impl Config {
     }
 }
 
-/// Returns the address to bind. Without a setting, this is a port on the host by which the nodes to join reach this one.
+/// Returns the address to listen on. If `value` is `None`, it uses `port_default` and the local IP address at which the nodes in `join` can
+/// reach this node.
 fn bind_address(
     setting: &'static str,
     value: Option<String>,
@@ -310,7 +317,8 @@ fn bind_address(
     found.ok_or_else(|| invalid_setting(setting, &value, format!("resolves to no address; {expected}")))
 }
 
-/// Returns the address from which this machine reaches the first of these nodes, or loopback. Nothing is sent.
+/// Returns the local IP address that this machine uses to reach the first node in `join`. Falls back to the loopback address. No packet is
+/// sent.
 fn local_ip_towards(join: &[String]) -> IpAddr {
     let route = || {
         let to = join.first()?.to_socket_addrs().ok()?.next()?;
@@ -328,7 +336,7 @@ fn local_ip_towards(join: &[String]) -> IpAddr {
 fn join_token(value: Option<JoinToken>) -> Result<Option<JoinToken>, ConfigError> {
     let token = value.filter(|token| !token.is_empty());
     match token.as_ref().map(JoinToken::parse) {
-        // The message does not repeat the token.
+        // Leave the token out of the error message, because it is secret.
         Some(Err(error)) => Err(invalid_setting("token", &"…", error.to_string())),
         _ => Ok(token),
     }
@@ -376,14 +384,15 @@ fn parse_web_host_names(values: Vec<String>) -> Result<Vec<String>, ConfigError>
 
 fn web_url(value: String) -> Result<String, ConfigError> {
     let url = value.trim().trim_end_matches('/');
-    // A semicolon would end the path of a cookie.
+    // Reject semicolons, because the URL's path is used as a cookie's `Path` attribute, which a semicolon would cut short.
     if url.is_empty() || (is_http_url(url) && !url.contains(['?', '#', ';'])) {
         return Ok(url.to_owned());
     }
     Err(invalid_setting("web_url", &value, "expected an address such as https://sched.example.org"))
 }
 
-/// Accepts only whole MiB, so that a forgotten unit does not switch the reserve off.
+/// Parses the `disk_reserve` setting. Only whole MiB are accepted, because a value with a forgotten unit, such as `512`, would in effect
+/// disable the reserve.
 fn parse_disk_reserve(value: &str) -> Result<u64, ConfigError> {
     let bytes = sched_document::parse_size(value).ok();
     let bytes = bytes.filter(|bytes| bytes % (1 << 20) == 0 && *bytes <= DISK_RESERVE_BYTES_MAX);
@@ -393,7 +402,7 @@ fn parse_disk_reserve(value: &str) -> Result<u64, ConfigError> {
 #[cfg(test)]
 mod tests;
 
-/// Returns the number of a pod of a set, or `None` for any other name.
+/// Returns the ordinal `N` if `name` is the pod name `<set>-N` in a StatefulSet. Returns `None` for any other name.
 pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
     let digits = name.strip_prefix(set)?.strip_prefix('-')?;
     digits.parse().ok().filter(|number: &u64| number.to_string() == digits)

@@ -1,7 +1,8 @@
-//! `schednode setup`: makes a machine with the package a member of a new cluster, with a worker beside its node.
+//! `schednode setup` makes this machine a member of a new cluster, running a node and a worker. The system package must already be
+//! installed.
 //!
-//! It writes the settings of both services, starts them, and prints the command for the other members. It refuses to touch a node of
-//! another cluster, and does not add members to an existing cluster.
+//! It writes the settings for both systemd services, starts them, and prints the command to run on the other members. It refuses to change
+//! a node that belongs to another cluster, and does not add members to an existing cluster.
 
 use data_encoding::BASE64;
 use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths, replace_private_file};
@@ -12,7 +13,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tower::BoxError;
 
-/// The home of the node's user, which the package creates.
+/// Home folder of the user account that the node runs as. The system package creates it.
 const NODE_HOME: &str = "/var/lib/sched";
 const LOOPBACK: &str = "127.0.0.1";
 const CLIENT_PORT: u16 = crate::config::PORT_DEFAULT;
@@ -21,13 +22,13 @@ const PEER_PORT: u16 = crate::config::PEER_PORT_DEFAULT;
 /// Flags of `schednode setup`.
 #[derive(clap::Args, Debug)]
 pub struct SetupArgs {
-    /// Host names or IPv4 addresses of all members, three or five; begin on the first. Default: one node, for this machine only.
+    /// Host names or IPv4 addresses of all members, three or five; set up the first host first. Default: one node, for this machine only.
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     members: Vec<String>,
-    /// Users that commands may name on this machine, for example `root,postgres`. An admin must allow them for a namespace, too.
+    /// Users that commands may run as on this machine, for example `root,postgres`. An admin must allow them for a namespace, too.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = parse_user_name)]
     allow_users: Vec<String>,
-    /// Reads the cluster key from standard input, as in the command that the first member prints.
+    /// Reads the cluster key from standard input. The first member prints a setup command that uses this flag.
     #[arg(long, requires = "members")]
     read_key: bool,
 }
@@ -37,10 +38,10 @@ fn parse_user_name(name: &str) -> Result<String, &'static str> {
     is_valid.then(|| name.to_owned()).ok_or("expected the name of an account")
 }
 
-/// Sets up and starts node and worker, and logs root in. Returns what to tell the user.
+/// Configures and starts the node and the worker, and saves an admin login for root. Returns the message to print.
 ///
 /// # Errors
-/// A flag is invalid, the machine has another cluster's node, or a service does not start.
+/// Fails if a flag is invalid, the machine already has a node of another cluster, or a service does not start.
 pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     let (mut node, mut worker) = (Service::open("schednode")?, Service::open("schedworker")?);
     let alone = [LOOPBACK.to_owned()];
@@ -78,7 +79,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     node.set("SCHED_PEER_ADVERTISE", &format!("{host}:{PEER_PORT}"));
     node.set("SCHED_INITIAL_CLUSTER", &peers);
     node.set("SCHED_CLUSTER_KEY_FILE", &key_file.to_string_lossy());
-    // Its own node first: the others may not exist yet.
+    // Let the worker try this machine's node first, because the other nodes may not exist yet.
     let mut endpoints = addresses(CLIENT_PORT);
     endpoints.rotate_left(own);
     worker.set("SCHED_JOIN", &endpoints.join(","));
@@ -88,7 +89,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
         worker.set("SCHED_ALLOW_USERS", &users);
     }
     replace_private_file(&key_file, &key.to_pem(), Some(node_user))?;
-    // The node's unit starts the worker, so both settings come first.
+    // Save both settings files before starting anything, because the node's systemd unit also starts the worker.
     node.save()?;
     worker.save()?;
     node.start()?;
@@ -136,7 +137,7 @@ fn find_own_member(members: &[String]) -> Result<usize, String> {
     }
 }
 
-/// Whether a host has an address of this machine. Nothing is sent.
+/// Whether `host` resolves to one of this machine's addresses. The check only binds a socket and sends nothing to the host.
 fn is_own_host(host: &str) -> Result<bool, String> {
     let mut addresses = (host, 0).to_socket_addrs().map_err(|e| format!("--members: {host}: {e}"))?;
     Ok(addresses.any(|address| UdpSocket::bind(address).is_ok()))

@@ -1,16 +1,17 @@
-//! Findings, and the table that says how much each kind matters to each reader.
+//! Health findings, and the table that gives each kind of finding a severity and decides where it is reported.
 
 use sched_core::access::Access;
 use sched_core::alerts::problem::{ProblemId, ProblemKind};
 use sched_proto::v1::{self, Severity};
 use std::time::Duration;
 
-/// Grace period for faults that a restart of a node causes, and for a new node that receives its first copy of the state.
+/// How long a fault must last before it raises an alarm. This longer period applies to faults that are expected while a node restarts or
+/// receives its first copy of the state.
 const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
-/// Grace period for faults that end within seconds, or need an operator.
+/// How long a fault must last before it raises an alarm, for faults that either clear within seconds or need an operator.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// What is wrong with the cluster.
+/// The kinds of cluster faults that the health checks detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FindingKind {
     NoQuorum,
@@ -34,22 +35,22 @@ pub(crate) enum FindingKind {
     RequestKeys,
 }
 
-/// How far a finding is reported. Each level includes those before it.
+/// Where a finding is reported. Each level also includes the levels listed before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reach {
-    /// Only `check` reports it.
+    /// Only `schedcli check` reports the finding.
     Check,
-    /// `status` and the dashboard show it as a problem.
+    /// `schedcli status` and the dashboard also show the finding as a problem.
     Status,
-    /// It becomes an alarm after this grace period.
+    /// The finding also raises an alarm once it has lasted for this grace period.
     Alarm(Duration),
 }
 
-/// A row of the table of kinds.
+/// Describes how findings of one kind are named and reported.
 struct KindRules {
-    /// The kind in the id of a problem, such as `down` in `cluster:down:n3`.
+    /// Name of this kind as it appears in problem ids, such as `down` in `cluster:down:n3`.
     name: &'static str,
-    /// The heading under which `check` lists it.
+    /// The heading under which `schedcli check` lists the finding.
     area: &'static str,
     severity: Severity,
     reach: Reach,
@@ -60,14 +61,16 @@ impl FindingKind {
         use Reach::{Alarm, Check, Status};
         use Severity::{Error, Note, Warning};
         let (name, area, severity, reach) = match self {
-            // An alarm cannot be stored without a quorum, so the nodes send this one directly.
+            // This finding raises no ordinary alarm, because storing an alarm needs a quorum. Instead, the nodes send a notification
+            // directly.
             Self::NoQuorum => ("quorum", "quorum", Error, Status),
             Self::Shutdown => ("shutdown", "scheduler", Note, Status),
             Self::ClocksDisagree => ("clocks", "clock", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::Overdue => ("overdue", "scheduler", Warning, Check),
-            // Each of the low disks has its own alarm.
+            // This finding raises no alarm, because each disk with little free space already raises its own alarm.
             Self::WorkRejected => ("disks", "disk", Error, Status),
-            // Workers may be scaled to zero. A run that waits for one opens a problem of its task.
+            // This finding raises no alarm, because workers may be scaled to zero on purpose. If a run waits for a worker, a problem is
+            // opened for its task instead.
             Self::NoWorkers => ("workers", "workers", Error, Status),
             Self::SlotsFull => ("slots", "workers", Warning, Check),
             Self::NodeDown => ("down", "nodes", Error, Alarm(LONG_GRACE_PERIOD)),
@@ -91,9 +94,9 @@ impl FindingKind {
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(super) kind: FindingKind,
-    /// The node, namespace or calendar that has the fault. It is empty for the cluster as a whole.
+    /// The node, namespace or calendar that has the fault. The string is empty if the fault concerns the whole cluster.
     pub(super) subject: String,
-    /// The namespace whose data the finding reveals.
+    /// If this is set, the finding reveals data from this namespace, and only callers with access to the namespace may see it.
     pub(super) namespace: Option<String>,
     pub(crate) text: String,
     pub(crate) advice: &'static str,
@@ -104,7 +107,7 @@ impl Finding {
         Self { kind, subject: String::new(), namespace: None, text: text.into(), advice }
     }
 
-    /// Returns the id that the finding has in `status` and as an alarm.
+    /// Returns the problem id that identifies this finding in `schedcli status` and in alarms.
     pub(crate) fn id(&self) -> ProblemId {
         let separator = if self.subject.is_empty() { "" } else { ":" };
         ProblemId::new(ProblemKind::Cluster, "", [self.kind.rules().name, separator, &self.subject].concat())
@@ -114,7 +117,7 @@ impl Finding {
         self.namespace.as_ref().is_none_or(|namespace| access.can_access_namespace(namespace))
     }
 
-    /// Returns what `check` shows.
+    /// Converts the finding to the form that `schedcli check` shows.
     pub(crate) fn for_check(&self) -> v1::Finding {
         let KindRules { area, severity, .. } = self.kind.rules();
         v1::Finding {
@@ -125,7 +128,7 @@ impl Finding {
         }
     }
 
-    /// Returns what `status` shows, or `None` for an early warning.
+    /// Converts the finding to a problem for `schedcli status`. Returns `None` for early warnings, which only `schedcli check` shows.
     pub(crate) fn for_status(&self) -> Option<v1::Problem> {
         (self.kind.rules().reach != Reach::Check).then(|| v1::Problem {
             id: self.id().to_string(),
@@ -136,7 +139,7 @@ impl Finding {
         })
     }
 
-    /// Returns how long the finding must last to become an alarm, or `None` if it never becomes one.
+    /// Returns how long the finding must last before it raises an alarm, or `None` if it never raises an alarm.
     pub(crate) fn grace_period(&self) -> Option<Duration> {
         match self.kind.rules().reach {
             Reach::Alarm(period) => Some(period),
@@ -144,7 +147,7 @@ impl Finding {
         }
     }
 
-    /// Whether the scheduler fails to start due tasks, so that the monitoring ping must stop.
+    /// Whether this finding means that due tasks are not being started. If so, the leader stops pinging the monitoring service.
     pub(crate) fn stops_ping(&self) -> bool {
         use FindingKind::{ClocksDisagree, NoQuorum, Overdue, Shutdown};
         matches!(self.kind, NoQuorum | Shutdown | ClocksDisagree | Overdue)

@@ -1,11 +1,11 @@
 //! The one definition of a healthy cluster: [`examine`] turns a [`Snapshot`] into [`Finding`]s.
 //!
-//! The findings have four readers. `check` shows all of them, and adds expensive scans. `status` and the dashboard leave out the early
-//! warnings. The leader raises an alarm for a finding that has outlasted its grace period, because most faults end by themselves. The
-//! monitoring ping stops at a finding that keeps the scheduler from starting tasks.
+//! The findings are used in four places. `check` shows all of them, and adds expensive scans. `status` and the dashboard leave out the
+//! early warnings. The leader raises an alarm for a finding that has outlasted its grace period, because most faults end by themselves. The
+//! monitoring ping stops while a finding keeps the scheduler from starting tasks.
 //!
-//! No reader has a threshold of its own, so they cannot disagree. This module reads nothing, so a test can give it any fault. It leaves out
-//! the problems of single tasks, which are in [`sched_core::alerts::problem`].
+//! All thresholds are defined here, so these four cannot disagree. This module does no I/O, so tests can simulate any fault. Problems of
+//! individual tasks are handled in [`sched_core::alerts::problem`].
 
 mod finding;
 mod snapshot;
@@ -21,19 +21,19 @@ use sched_proto::v1::ComparePoint;
 use sched_raft::BootstrapState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A clock that is further from leader time than this cannot confirm it.
+/// A node's clock counts as agreeing with the leader's time only if they differ by at most this much.
 pub(crate) const SKEW_MS_MAX: i64 = 500;
-/// NTP keeps clocks much closer than this, so a larger difference gets a warning.
+/// A clock difference above this value causes a warning, because NTP normally keeps clocks much closer.
 const SKEW_WARNING_MS: i64 = 100;
-/// The scheduler does not work if a task has been due for this long.
+/// The scheduler is considered stuck if a task has been due for this long.
 pub(crate) const OVERDUE_MS: i64 = 60_000;
-/// Lag at which a member counts as far behind: more than a minute of a busy cluster.
+/// A member counts as far behind if it lags by more log entries than this. A busy cluster takes over a minute to write this many.
 const LAG_ENTRIES_MAX: u64 = 20_000;
-/// Maximum number of findings about sources of calendars, and about request keys. One cause can be behind all of a kind, and would leave no
-/// room for other alarms.
+/// Maximum number of findings about calendar sources. The same limit applies separately to findings about request keys. Without a limit, a
+/// single cause could produce enough findings to crowd out other alarms.
 const FINDINGS_PER_KIND_MAX: usize = 20;
 
-/// Returns all faults in a snapshot. Those of the whole cluster come first.
+/// Returns all faults in a snapshot. Faults that affect the whole cluster come first.
 pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
     let mut found = Vec::from_iter(examine_quorum(snapshot));
     examine_scheduler(snapshot, &mut found);
@@ -48,7 +48,7 @@ pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
     found
 }
 
-/// Returns the finding that no quorum confirmed this node.
+/// Returns a finding if this node could not reach a quorum.
 pub(crate) fn examine_quorum(snapshot: &Snapshot) -> Option<Finding> {
     let error = snapshot.quorum_error.as_ref()?;
     let (reason, advice) = match &snapshot.bootstrap {
@@ -143,11 +143,11 @@ fn examine_membership(snapshot: &Snapshot, found: &mut Vec<Finding>) {
     }
 }
 
-/// Finds old time zone data, and data that differs between nodes: a new leader would then compute other run times.
+/// Reports time zone data that is outdated or differs between nodes. If the data differs, a new leader could compute different run times.
 fn examine_zone_data(snapshot: &Snapshot, found: &mut Vec<Finding>) {
     let versions: BTreeSet<&str> =
         snapshot.members.iter().filter_map(|health| health.zone_data.as_ref()?.split_whitespace().next()).collect();
-    // The version starts with its year.
+    // A tzdata version starts with its year, as in `2026b`.
     let year = |text: &str| text.get(..4).and_then(|year| year.parse::<u32>().ok());
     if let Some(newest) = versions.last()
         && let (Some(of), Some(this)) = (year(newest), year(&snapshot.now.to_string()))
@@ -166,7 +166,7 @@ fn examine_zone_data(snapshot: &Snapshot, found: &mut Vec<Finding>) {
     }
 }
 
-/// Finds replicas whose hash at some log index is not that of most others.
+/// Finds replicas whose state hash differs from the majority's hash at the same log index.
 fn find_diverged_replicas(
     replicas: &BTreeMap<u64, Vec<ComparePoint>>,
     name_of: impl Fn(u64) -> String,
@@ -178,7 +178,7 @@ fn find_diverged_replicas(
             hashes.entry(point.hash).or_default().push(*node);
         }
     }
-    // The newest index counts: a replaced node has the same hashes from then on.
+    // Compare only at the newest log index that several replicas share, so that the finding clears once a diverged node has been replaced.
     let common = |(_, hashes): &(&u64, &BTreeMap<u64, Vec<u64>>)| hashes.values().map(Vec::len).sum::<usize>() > 1;
     let (index, hashes) = by_index.iter().rev().find(common)?;
     if hashes.len() == 1 {
@@ -195,13 +195,15 @@ fn find_diverged_replicas(
     Some(Finding::new(ReplicasDiffer, text, advice))
 }
 
-/// Finds calendars whose sources have been unreadable for a while, and namespaces that have used four fifths of their request keys.
+/// Finds calendars whose sources have been unreadable for a while, and namespaces that have used four fifths of their quota of request
+/// keys.
 fn examine_namespaces(snapshot: &Snapshot, found: &mut Vec<Finding>) {
     let mut add = |kind, namespace: &str, subject, text, advice| {
         found.push(Finding { kind, subject, namespace: Some(namespace.to_owned()), text, advice });
     };
     let mut failing: Vec<_> = snapshot.calendar_sources.iter().filter(|(.., status)| status.is_failing()).collect();
-    // The oldest failures come first, so that a new one does not end the alarm of another.
+    // Sort the oldest failures first, because only the first `FINDINGS_PER_KIND_MAX` are reported. Otherwise a new failure could displace
+    // an older one, which would end the older failure's alarm.
     failing.sort_by_key(|(.., status)| status.read_at);
     for (namespace, name, status) in failing.into_iter().take(FINDINGS_PER_KIND_MAX) {
         let text = format!(

@@ -7,15 +7,17 @@ use sched_proto::v1::{ComparePoint, WorkerFault};
 use sched_raft::{BootstrapState, Member};
 use std::collections::BTreeMap;
 
-/// The facts from which findings follow. What a node does not know has its default, which gives no finding.
+/// The input to the health checks. Fields that this node does not know keep their default values, which never cause a finding.
 #[derive(Default)]
 pub(crate) struct Snapshot {
     pub(crate) now: Timestamp,
     pub(crate) meta: SchedulerMetadata,
     pub(crate) bootstrap: Option<BootstrapState>,
-    /// Why no quorum confirmed this node. The user of the snapshot fills this in, because each has its own timeout for the quorum.
+    /// The error from the quorum check, if it failed. The code that takes the snapshot sets this field, because each caller uses its own
+    /// timeout for that check.
     pub(crate) quorum_error: Option<String>,
-    /// Whether a task has been due for too long. Only `check` and the ping find that out, because the scan can be slow.
+    /// Whether a task has been due for too long. Only `schedcli check` and the monitoring ping set this field, because it requires a scan
+    /// that can be slow.
     pub(crate) is_overdue: bool,
     pub(crate) clocks_disagree: bool,
     pub(crate) rejects_work: bool,
@@ -23,23 +25,23 @@ pub(crate) struct Snapshot {
     pub(crate) members: Vec<MemberHealth>,
     /// Ids and addresses of removed nodes that were started again.
     pub(crate) removed_nodes: Vec<(sched_core::NodeId, String)>,
-    /// Points at which replicas compare their hashes, by node id. Those of this node have the id 0.
+    /// Each replica's state hashes at certain log indexes, keyed by node id. This node's own hashes have the key 0.
     pub(crate) replica_hashes: BTreeMap<u64, Vec<ComparePoint>>,
-    /// Namespace, name and status of each calendar with a source.
+    /// Namespace, name and fetch status of each calendar that is imported from a URL.
     pub(crate) calendar_sources: Vec<(String, String, SourceStatus)>,
     /// Request keys in use, by namespace.
     pub(crate) request_keys: Vec<(String, u64)>,
     pub(crate) request_keys_max: u64,
 }
 
-/// The condition of one member. Every node knows its own, and the leader that of all members.
+/// The health of one cluster member. A follower knows only its own health, while the leader knows the health of all members.
 pub(crate) struct MemberHealth {
     pub(crate) member: Member,
     pub(crate) disk_low: bool,
     pub(crate) worker_fault: Option<WorkerFault>,
-    /// How far its clock is ahead of leader time; negative if it is behind.
+    /// How far the member's clock is ahead of leader time. The value is negative if the clock is behind.
     pub(crate) clock_ahead_ms: Option<i64>,
-    /// Version and source of its time zone data, such as `2026b (system)`.
+    /// Version and source of the member's time zone data, such as `2026b (system)`.
     pub(crate) zone_data: Option<String>,
 }
 

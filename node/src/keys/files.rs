@@ -34,7 +34,7 @@ impl KeyFolder {
         NodeKey::read_or_create(&paths::node_key_path(&self.data))
     }
 
-    /// Reads the cluster keys, the newest last. There are none at the first start, or if they were lost.
+    /// Reads the cluster keys, with the newest key last. The result is empty on the node's first start, or if the key files were lost.
     pub(super) fn cluster_keys(&self) -> Result<KeysByEpoch, TrustError> {
         let mut keys = Vec::new();
         for path in self.older_key_files().map_err(|source| self.io_error("list", source))? {
@@ -44,7 +44,7 @@ impl KeyFolder {
         Ok((0..).zip(keys.into_iter().map(Arc::new)).collect())
     }
 
-    /// Stores these cluster keys, and deletes all others. A crash in between leaves some of both.
+    /// Stores the given cluster keys and deletes all other cluster key files. A crash partway through can leave a mix of old and new keys.
     pub(super) fn store(&self, keys: &KeysByEpoch) -> Result<(), TrustError> {
         let mut keys: Vec<&ClusterKey> = keys.values().map(|key| &**key).collect();
         let Some(newest) = keys.pop() else { return Ok(()) };
@@ -61,7 +61,7 @@ impl KeyFolder {
         Ok(())
     }
 
-    /// Replaces the newest key in one step.
+    /// Atomically replaces the file that holds the newest cluster key.
     fn store_newest(&self, key: &ClusterKey) -> Result<(), TrustError> {
         let path = paths::cluster_key_path(&self.data);
         if ClusterKey::read(&path)?.is_none_or(|old| old.fingerprint() != key.fingerprint()) {
@@ -91,7 +91,7 @@ impl KeyFolder {
         Ok(found)
     }
 
-    /// Returns the addresses and keys of the other members. Without a readable file there are none.
+    /// Returns the addresses and key hashes of the other members. The list is empty if the file is missing or unreadable.
     pub(super) fn members(&self) -> Vec<(String, KeyHash)> {
         let text = fs::read(self.path.join(MEMBERS_FILE)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
@@ -102,7 +102,7 @@ impl KeyFolder {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
         options.open(&new)?.write_all(&serde_json::to_vec(members)?)?;
-        // Not synced: a lost file is written again.
+        // The file is not synced to disk, because it is written again if it gets lost.
         fs::rename(new, self.path.join(MEMBERS_FILE))
     }
 

@@ -1,7 +1,8 @@
-//! The keys of a node: its own, and those of the cluster.
+//! A node's keys: its own node key, and the cluster keys.
 //!
-//! A node has the newest cluster key, and after a change of the key also the older ones that are still valid. The state records which keys
-//! are valid, and `key_upkeep.rs` brings this node's keys in line with it. The keys themselves are in files only (`keys/files.rs`).
+//! A node holds the newest cluster key. After a key rotation, it also holds the older keys that are still valid. The replicated state
+//! records which keys are valid, and `key_upkeep.rs` updates this node's keys to match. The keys themselves are stored only in files
+//! (`keys/files.rs`).
 
 mod files;
 mod obtain;
@@ -23,11 +24,11 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Creates the node's own key in a restored data folder, and stores the cluster keys, which are given as PEM by epoch. Returns the hash of
-/// the node's key.
+/// Creates the node's own key in a restored data folder, and stores the cluster keys, which are given as (epoch, PEM string) pairs. Returns
+/// the hash of the node's key.
 ///
 /// # Errors
-/// A cluster key is invalid, or a file cannot be written.
+/// Fails if a cluster key is invalid, or a file cannot be written.
 pub(crate) fn restore(data: &Path, keys: &[(u32, String)]) -> Result<KeyHash, TrustError> {
     let folder = KeyFolder::new(data);
     let own = folder.node_key()?;
@@ -35,30 +36,31 @@ pub(crate) fn restore(data: &Path, keys: &[(u32, String)]) -> Result<KeyHash, Tr
     Ok(own.hash())
 }
 
-/// Cluster keys by epoch. Until the state has recorded a key, its epoch is a guess that only gives the order.
+/// Cluster keys by epoch. Until a key is recorded in the replicated state, its epoch is provisional and only serves to order the keys.
 type KeysByEpoch = BTreeMap<u32, Arc<ClusterKey>>;
 
 /// The keys of a node.
 pub struct Keys {
-    /// `None` in the simulation, which stores no keys.
+    /// The folder in which the keys are stored. `None` in the simulation, which stores no keys.
     pub(crate) folder: Option<KeyFolder>,
     node: u64,
     own: NodeKey,
     ring: RwLock<KeyRing>,
-    /// For the peer port.
+    /// TLS identity for connections on the peer port.
     identity: Identity,
-    /// For the client port.
+    /// TLS configuration for the client port.
     tls: ServerTls,
 }
 
-/// The cluster keys, of which there is at least one.
+/// The cluster keys that this node holds. There is always at least one key.
 struct KeyRing {
     keys: KeysByEpoch,
     newest: Arc<ClusterKey>,
-    /// Signs this node's certificate.
+    /// The cluster key that signs this node's certificate.
     issuer: Arc<ClusterKey>,
     certificate: Arc<NodeCertificate>,
-    /// The fingerprint that all nodes can prove to each other, while some have a new key and others do not.
+    /// Fingerprint of the oldest valid key. Nodes use it to authenticate each other, because during a rotation not all nodes have the new
+    /// key yet.
     trusted: Fingerprint,
 }
 
@@ -67,8 +69,8 @@ impl KeyRing {
         let (Some(oldest), Some(newest)) = (keys.values().next(), keys.values().next_back()) else {
             return Err(TrustError::Key("the node would have no cluster key".to_owned()));
         };
-        // Clients trust the oldest valid key, so sign with the newest key whose chain leads to it. A key from an emergency rotation has no
-        // such chain.
+        // Clients trust the oldest valid key, so sign this node's certificate with the newest key whose certificate chain leads to that
+        // oldest key. A key from an emergency rotation has no such chain.
         let known = oldest.certificates();
         let mut newest_first = keys.values().rev();
         let issuer = newest_first.find(|key| key.certificates().ends_with(&known));
@@ -87,7 +89,7 @@ impl Keys {
     /// Reads the keys in the data folder. A new node creates its own key, and gets the cluster key as configured.
     ///
     /// # Errors
-    /// No cluster key is available, or a file cannot be used.
+    /// Fails if no cluster key is available, or a file cannot be used.
     pub(crate) async fn load(config: &Config, node: NodeId, is_member: bool) -> Result<Self, KeyError> {
         let folder = KeyFolder::new(&config.data_dir);
         let own = folder.node_key()?;
@@ -99,10 +101,10 @@ impl Keys {
         Ok(Self::new(Some(folder), node, own, keys)?)
     }
 
-    /// Returns the keys of a node that stores none.
+    /// Creates a node's keys in memory only, without writing any files.
     ///
     /// # Errors
-    /// The system has no random numbers.
+    /// Fails if the system's random number generator fails.
     pub fn in_memory(cluster: ClusterKey, node: NodeId) -> Result<Self, TrustError> {
         let keys = BTreeMap::from([(0, Arc::new(cluster))]);
         Self::new(None, node, NodeKey::generate()?, keys)
@@ -140,17 +142,19 @@ impl Keys {
         self.ring.read().issuer.clone()
     }
 
-    /// Returns the certificate that this node shows.
+    /// Returns the certificate that this node presents in TLS handshakes.
     pub(crate) fn certificate(&self) -> Arc<NodeCertificate> {
         self.ring.read().certificate.clone()
     }
 
-    /// Returns which servers are nodes of this cluster. While the cluster key is being replaced, some still have the old one.
+    /// Returns the trust anchor for verifying that a server is a node of this cluster. It is the oldest valid cluster key, because some
+    /// nodes still use that key during a rotation.
     pub(crate) fn trusted_servers(&self) -> TrustAnchor {
         TrustAnchor::Cluster(self.ring.read().trusted)
     }
 
-    /// Returns the admin token, for the servers that are [`trusted`](Self::trusted_servers).
+    /// Returns the admin token. The token carries the fingerprint of the oldest valid cluster key, so that a client that uses it accepts
+    /// all [`trusted`](Self::trusted_servers) servers.
     pub(crate) fn admin_token(&self) -> Token {
         let ring = self.ring.read();
         let mut token = ring.newest.admin_token();
@@ -158,7 +162,7 @@ impl Keys {
         token
     }
 
-    /// Returns the keys for the peer port.
+    /// Returns this node's TLS identity for connections on the peer port.
     pub(crate) fn identity(&self) -> Identity {
         self.identity.clone()
     }
@@ -177,7 +181,7 @@ impl Keys {
     /// Adds a cluster key and stores it. Blocks while it writes.
     ///
     /// # Errors
-    /// The key cannot be stored or used. Then nothing changes.
+    /// Fails if the key cannot be stored or used. In that case nothing changes.
     pub(crate) fn add(&self, epoch: u32, key: ClusterKey) -> io::Result<()> {
         self.update_keys(|keys| {
             keys.retain(|_, known| known.fingerprint() != key.fingerprint());
@@ -185,11 +189,11 @@ impl Keys {
         })
     }
 
-    /// Follows the record of the valid keys: corrects guessed epochs, and drops keys that are no longer valid. Returns whether this node
-    /// lacks the newest key. Blocks while it writes.
+    /// Updates this node's keys to match the replicated record of valid keys. It gives each key the epoch (sequence number) from that
+    /// record, and drops keys that are no longer valid. Returns whether this node lacks the newest key. Blocks while it writes.
     ///
     /// # Errors
-    /// As [`add`](Self::add).
+    /// Fails in the same cases as [`add`](Self::add).
     pub(crate) fn sync_with_valid_keys_record(&self, trust: &ClusterKeyRecord) -> io::Result<bool> {
         let Some(newest) = trust.keys.get(&trust.epoch()) else {
             return Ok(false);
@@ -225,10 +229,10 @@ impl Keys {
     }
 }
 
-/// Returns the keys under their recorded epochs.
+/// Renumbers the keys with the epochs that are recorded in `trust`.
 ///
-/// A key without a record is either invalid, or about to be recorded. It is kept if its epoch is above all recorded epochs, or if this node
-/// lacks the newest recorded key.
+/// A key that is missing from `trust` is either invalid or about to be recorded. Such a key is kept if its epoch is above all recorded
+/// epochs, or if this node lacks the newest recorded key.
 fn assign_recorded_epochs(keys: &KeysByEpoch, trust: &ClusterKeyRecord) -> KeysByEpoch {
     let recorded = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
     let mut sorted: KeysByEpoch = keys.values().filter_map(|key| Some((recorded(key)?, key.clone()))).collect();

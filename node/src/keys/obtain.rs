@@ -1,4 +1,4 @@
-//! Sources of the cluster key for a node that has none.
+//! Obtains the cluster key for a node that does not have it.
 
 use super::KeysByEpoch;
 use super::files::KeyFolder;
@@ -12,9 +12,10 @@ use tokio::time::sleep;
 
 /// Pause before the members are asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Rounds between two log lines about members that give no key.
+/// Number of retries between two logged warnings while this node waits for a member to provide the cluster key.
 const RETRIES_PER_LOG_LINE: u32 = 10;
-/// Rounds after which a node looks elsewhere for a lost key. All members on this machine can have lost it.
+/// After this many retries, a node that has lost the cluster key stops asking the other members, and tries other ways to get the key. This
+/// is needed because, if all members run on this machine, they may all have lost the key.
 const RETRIES_BEFORE_FALLBACK: u32 = 5;
 
 /// Why a node has no keys.
@@ -27,19 +28,19 @@ pub enum KeyError {
          `schedcli token create NAME --role node` there, and start the node with the command that it prints"
     )]
     Missing,
-    /// The user has no folder for the key.
+    /// The user's shared cluster key cannot be located, because no home or state folder is set.
     #[error(
         "neither HOME nor XDG_STATE_HOME is set, so the nodes on this machine have no common cluster key; set one of them, or use \
          --cluster-key-file"
     )]
     NoHome,
-    /// The node is not in a pod.
+    /// `stateful_set` is set, but the node is not running in a Kubernetes pod.
     #[error("stateful_set works only in a pod with the token of a service account: {0}")]
     Kubernetes(String),
-    /// The join token is damaged.
+    /// The join token is malformed.
     #[error("token: {0}")]
     Token(#[from] TokenError),
-    /// The cluster gives this node no key.
+    /// The cluster rejected this node's request for the key.
     #[error("the cluster key was refused: {0}")]
     Refused(#[from] EnrollError),
     /// A file or key cannot be used.
@@ -47,8 +48,9 @@ pub enum KeyError {
     Trust(#[from] TrustError),
 }
 
-/// Gets the cluster keys from the first of these that is configured: the key file, the Secret of a StatefulSet, the other members if
-/// this one has lost the key, the members in `join`, and the user's own key. `itself` proves which node key this node has.
+/// Gets the cluster keys from the first available source, in this order: the key file, the StatefulSet's Secret, the other members (if this
+/// node is a member that lost its key), the members in `join`, and the user's own key. `itself` is a self-signed certificate with which
+/// this node proves that it holds its node key.
 pub(super) async fn cluster_keys(
     config: &Config,
     folder: &KeyFolder,
@@ -83,7 +85,8 @@ fn from_file(config: &Config) -> Result<ClusterKey, TrustError> {
     })
 }
 
-/// Asks the other members for a lost key. They know this node by its own key. Returns `None` if another source may have it.
+/// Asks the other members for the cluster keys after this node has lost them. The members recognize this node by its node key. Returns
+/// `None` if the caller should try another source.
 async fn from_members(
     config: &Config,
     folder: &KeyFolder,
@@ -140,7 +143,8 @@ fn log_waiting(round: u32, error: &EnrollError) {
     }
 }
 
-/// Returns the key that all nodes and clients of this user on this machine share. A single node without a home folder has a key of its own.
+/// Returns the cluster key that all of this user's nodes and clients on this machine share. If there is no home folder, a single-node
+/// cluster generates its own key instead.
 fn load_user_key(config: &Config) -> Result<ClusterKey, KeyError> {
     let is_alone = config.join.is_empty() && config.initial_cluster.len() <= 1;
     match paths::user_cluster_key_path(&|name| std::env::var_os(name)) {

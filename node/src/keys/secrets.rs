@@ -1,7 +1,8 @@
-//! Encrypts and decrypts secrets: AES-256-GCM, with its own key for each value.
+//! Encrypts and decrypts secrets with AES-256-GCM, using a separate key for each value.
 //!
-//! The key is derived from the cluster key, a random salt, and the secret's namespace, name and version. So no key encrypts two values, and
-//! a ciphertext opens only under its own id. The leader opens a secret only for the worker that has the attempt.
+//! That key is derived from the cluster key, a random salt, and the secret's namespace, name and version. No key is therefore used for two
+//! values, and a ciphertext can be decrypted only under its original id. The leader sends a secret only to the worker that the attempt
+//! is assigned to.
 
 use crate::keys::Keys;
 use reqwest::Url;
@@ -33,12 +34,13 @@ impl<'a> SecretId<'a> {
     }
 }
 
-/// Each key encrypts one value, so they can all use the same nonce.
+/// Returns a fixed nonce. This is safe because each key encrypts only one value.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
-/// Encrypts a value with a cluster key and its epoch. Returns `None` only for values that are far too large.
+/// Encrypts a value with a cluster key, and records the key's epoch in the result. Returns `None` only if the value is too large for the
+/// cipher.
 pub(crate) fn encrypt(
     (epoch, cluster): (u32, &ClusterKey),
     place: SecretId<'_>,
@@ -46,7 +48,7 @@ pub(crate) fn encrypt(
 ) -> Option<EncryptedValue> {
     let salt: [u8; 16] = rand::random();
     let key = place.derive_key(cluster, &salt)?;
-    // With capacity for the tag, so that no copy of the value is left behind.
+    // Reserve room for the authentication tag, so that no reallocation leaves a copy of the value in memory.
     let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
     ciphertext.extend_from_slice(value);
     key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok()?;
@@ -66,18 +68,18 @@ pub(crate) fn decrypt(
     Some(value)
 }
 
-/// Returns the cluster key of an epoch, if this node has it. Its own epochs can differ for a moment from the recorded ones, which take
-/// precedence.
+/// Returns the cluster key for an epoch, if this node has that key. The record `trust` decides which key belongs to the epoch, because this
+/// node's own epoch numbers can briefly differ from the record.
 pub(crate) fn key_for_epoch(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
     let mut candidates = keys.cluster_key_for_epoch(epoch).into_iter().chain([keys.newest_cluster_key()]);
     candidates.find(|key| key.fingerprint().0 == *fingerprint)
 }
 
-/// Returns the newest cluster key with its epoch, to encrypt with.
+/// Returns the newest cluster key and its epoch, for encrypting new values.
 ///
 /// # Errors
-/// This node does not have it yet.
+/// Fails if this node has not received that key yet.
 pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, Arc<ClusterKey>), Rejection> {
     let epoch = trust.epoch();
     key_for_epoch(keys, trust, epoch)
@@ -88,7 +90,8 @@ pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, 
         })
 }
 
-/// Parses an entry of a secret's hosts: `HOST` or `HOST:PORT` for HTTPS, or one of these after `http://`.
+/// Parses one entry in the list of hosts that a secret may be sent to. `HOST` and `HOST:PORT` mean HTTPS. For plain HTTP, the entry must
+/// start with `http://`.
 pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
     let scheme = if entry.contains("://") { "" } else { "https://" };
     let is_origin =
@@ -100,8 +103,8 @@ pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
     })
 }
 
-/// Whether a secret with these hosts may go to a URL. Scheme and port count, because the network reads plain HTTP, and every user of
-/// a host can listen on another port.
+/// Whether a secret that is restricted to `hosts` may be sent to the URL `address`. The scheme must match, because plain HTTP can be read
+/// on the network. The port must match, because any user of a host can listen on another port.
 pub(crate) fn may_send_to(hosts: &AllowList, address: &str) -> bool {
     let Some(entries) = hosts.names() else { return true };
     let mut allowed = entries.iter().filter_map(|entry| parse_host(entry).ok());

@@ -1,4 +1,4 @@
-//! Forwards the effects of applied commands: wake-ups to the duties, starts and kills to the workers.
+//! Acts on the effects of applied commands. It wakes the leader's other duties, and tells workers to start or kill attempts.
 
 use super::LeaderTerm;
 use super::workers::link::Link;
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-/// Size of the starts in one message to a worker, far below the message limit (16 MiB).
+/// Maximum total size of the start requests in one message to a worker. It is far below the message size limit of 16 MiB.
 const MESSAGE_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Forwards effects until the term ends.
@@ -57,7 +57,8 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
                 if let Some(start) = assigned.build_start_message(term, view)? {
                     if start.attempt_number == 1 {
                         let late = term.clock.now().as_millis() - start.scheduled_at_ms;
-                        // A backfill is not late. The first condition saves a read for most runs.
+                        // A backfill run is due in the past on purpose, so it does not count as late. Checking `late` first avoids reading
+                        // the run's record in most cases.
                         let is_backfill = late > sched_core::limits::MISSED_THRESHOLD_MS
                             && crate::state::read_run(&*view, *run)?.is_some_and(|run| run.origin.is_backfill());
                         let late = if is_backfill { 0 } else { late };
@@ -72,7 +73,7 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             LeaderHint::RunClosed { state, .. } => match state {
                 RunState::Finished => term.counters.finished.add(1),
                 RunState::Failed => term.counters.failed.add(1),
-                // Cancelled.
+                // Cancelled runs have no counter.
                 _ => {}
             },
             LeaderHint::LineAdvanced(line) => drop(term.advanced_lines.lock().insert(*line)),
@@ -98,7 +99,8 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
     Ok(())
 }
 
-/// Splits starts and kills into messages far below the size limit, however large the tasks are.
+/// Sends start and kill requests to a worker. They are split into several messages if needed, so that each message stays far below the size
+/// limit.
 pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
     let ToWorker { runs, kills, .. } = message;
     let (mut part, mut bytes) = (ToWorker::default(), 0);
@@ -111,14 +113,14 @@ pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
         bytes += size;
         part.runs.push(run);
     }
-    // Kills go last: a worker ignores the kill of an attempt that it does not know yet.
+    // Send the kill requests last, because a worker ignores a request to kill an attempt that it has not received yet.
     part.kills = kills;
     if !part.runs.is_empty() || !part.kills.is_empty() {
         link.send(part);
     }
 }
 
-/// Sends all connected workers their runs again. This is safe because a worker starts each token only once.
+/// Resends all assigned runs to the connected workers. This is safe because a worker never starts the same attempt twice.
 fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
     let view = term.replica.view();
     for (session, link) in term.registry.connected_sessions() {
@@ -128,7 +130,8 @@ fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
     Ok(())
 }
 
-/// Returns the starts and kills for all runs of a session, except for those that its worker `knows`.
+/// Builds a message with a start request for each run assigned to `session`, and a kill request for each run that is being stopped.
+/// Attempts for which `knows` returns true are left out.
 pub(crate) fn assigned_runs_message(
     term: &LeaderTerm,
     view: &impl View,

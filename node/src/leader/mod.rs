@@ -1,7 +1,9 @@
-//! The leader's duties. They start when this node leads and its tables are complete, and stop when it no longer leads.
+//! The leader's duties, which are its background tasks. They start once this node is the leader and its tables are up to date, and stop
+//! when it loses leadership.
 //!
-//! [`supervise_leader_jobs`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its
-//! [`LeaderTerm`], so late work from an old term cannot affect a newer one. A new leader can rebuild all of it from the tables.
+//! [`supervise_leader_jobs`] owns all duties. It stops the old term's duties before it starts the duties for a new term. A duty keeps its
+//! state in the [`LeaderTerm`], so late work from an old term cannot affect a newer term. A new leader can rebuild all this state from the
+//! tables.
 
 pub(crate) mod alerts;
 pub(crate) mod cluster;
@@ -43,15 +45,16 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a duty repeats a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Shortest time between two rounds of the ticker, and the longest wait of a result for another entry. An entry costs the cluster as much
-/// as several runs, so under load they share one.
+/// Minimum time between two rounds of the ticker, and the maximum time that a run's result waits to share a log entry with other commands.
+/// Batching pays off under load, because the overhead of one log entry costs as much as processing several runs.
 const BATCH_INTERVAL: Duration = Duration::from_millis(30);
 
-/// One term of this node as leader. It dereferences to the state that all layers share.
+/// The state for one term in which this node is the leader. It dereferences to the node state that all layers share.
 pub(crate) struct LeaderTerm {
     shared: Arc<SharedNodeState>,
     pub(crate) number: u64,
-    /// Leader time at the start of the term. What was due earlier became due under another leader, or under none.
+    /// Leader time at the start of the term. A task with an earlier due time became due under a previous leader, or while there was no
+    /// leader.
     pub(crate) since: Timestamp,
     pub(crate) began: Instant,
     pub(crate) registry: WorkerRegistry,
@@ -62,17 +65,18 @@ pub(crate) struct LeaderTerm {
     notify: Notify,
     reports: reports::Queue,
     pollers: polls::Pollers,
-    /// Queues and groups in which a run has ended since the last search for problems.
+    /// Ids of the queues and groups in which a run has ended since the last check for stalled queues.
     advanced_lines: Mutex<BTreeSet<u64>>,
-    /// Set while this node's clock, or the state's time, is too far from the majority's clocks. Nothing is fired meanwhile.
+    /// Set while this node's clock, or the state's time, is too far from the majority's clocks. No due task is started while it is set.
     clock_apart: AtomicBool,
-    /// Set while the state's time is too far ahead of leader time, which a majority's clocks confirm.
+    /// Set while the time in the replicated state is too far ahead of leader time, although a majority of the clocks agree with leader
+    /// time.
     state_ahead: AtomicBool,
-    /// Set while too few voters have free disk space. The disk guard then rejects new work.
+    /// Set while too few voters have enough free disk space. The disk guard then rejects new work.
     refusing_work: AtomicBool,
     /// Voters with low disk space.
     low_disks: Mutex<BTreeSet<u64>>,
-    /// Faults that keep the other members' own workers from taking runs, by node id.
+    /// Faults that prevent the other members' built-in workers from taking runs, keyed by node id.
     pub(crate) faulty_workers: Mutex<BTreeMap<u64, WorkerFault>>,
     /// Latest clock comparison with the other voters.
     pub(crate) clocks: Mutex<Vec<clocks::ClockSkew>>,
@@ -109,7 +113,7 @@ impl LeaderTerm {
     }
 }
 
-/// The leader's layer of a node.
+/// Gives the rest of the node access to the current leader term, if this node is the leader.
 pub(crate) struct Leadership {
     pub(crate) auth: Arc<Authenticator>,
     term: Mutex<Option<Arc<LeaderTerm>>>,
@@ -126,7 +130,8 @@ impl Leadership {
     }
 }
 
-/// Starts and stops duties as leadership comes and goes, until `stop`. Meanwhile this node reports to the leader.
+/// Starts the leader's duties when this node gains leadership and stops them when it loses leadership, until `stop` is cancelled. It also
+/// runs the task that sends this node's reports to the current leader.
 pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: CancellationToken) {
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
@@ -150,7 +155,8 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
             () = stop.cancelled() => break,
             changed = roles.changed() => if changed.is_err() { break },
             () = wait_for_leader_job_failure(duties.as_mut()) => {
-                // A duty never returns, so it has panicked. A leader with only some of its duties is worse than none.
+                // Duties never return, so this duty must have panicked. Exit, because a leader that is missing a duty is worse than having
+                // no leader.
                 tracing::error!("leader duty failed, see the log above; stopping this node so that another one leads");
                 std::process::exit(sched_raft::FATAL_EXIT_CODE);
             }
@@ -161,7 +167,7 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
     }
 }
 
-/// Waits until a duty ends without being stopped.
+/// Waits until one of the leader's background duties ends unexpectedly.
 async fn wait_for_leader_job_failure(duties: Option<&mut LeaderJobs>) {
     match duties {
         Some(duties) => {
@@ -181,7 +187,7 @@ struct LeaderJobs {
 impl LeaderJobs {
     fn start(leadership: &Leadership, number: u64) -> Self {
         let shared = &leadership.auth.shared;
-        // Subscribe to effects before reading the tables, so that none is missed.
+        // Subscribe to effects before reading the tables, so that no effect is missed.
         let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.subscribe_to_effects());
         let (reports, queue) = reports::new_queue();
         let term = Arc::new(LeaderTerm {
@@ -197,7 +203,7 @@ impl LeaderJobs {
             notify: Notify::new(),
             reports,
             pollers: polls::Pollers::new(shared.config.connections_max),
-            // Nothing is fired until a majority's clocks are known.
+            // Begin with `true`, so that no due task is started until the clocks of a majority have been compared.
             clock_apart: AtomicBool::new(true),
             refusing_work: AtomicBool::new(false),
             low_disks: Mutex::default(),
@@ -235,8 +241,8 @@ impl LeaderJobs {
         Self { term, tasks }
     }
 
-    /// Stops all duties. Each is dropped at an await point, so its last proposal may or may not commit. The next leader finds out from the
-    /// tables.
+    /// Stops all duties. Each duty is cancelled at an await point, so its last proposal may or may not commit. The next leader sees the
+    /// outcome in the tables.
     async fn stop(mut self, leadership: &Leadership) {
         let shared = &leadership.auth.shared;
         *leadership.term.lock() = None;
@@ -252,7 +258,8 @@ async fn propose_one(shared: &SharedNodeState, command: Command) -> Result<Reply
     propose_item(shared, CommandWithOrigin::from_leader(command)).await
 }
 
-/// Proposes a command that may be repeated, until it is applied in full or rejected. The end of the term stops the caller.
+/// Proposes a command repeatedly until it is fully applied or rejected. The command must be safe to repeat. There is no retry limit,
+/// because the calling duty is cancelled when the term ends.
 async fn propose_until_complete(shared: &SharedNodeState, command: Command) -> Result<(), ProposeError> {
     loop {
         match propose_one(shared, command.clone()).await {
@@ -267,7 +274,7 @@ async fn propose_until_complete(shared: &SharedNodeState, command: Command) -> R
     }
 }
 
-/// Proposes a command, which may be a worker's, before those of clients.
+/// Proposes a command from the leader or a worker, with priority over client commands.
 async fn propose_item(shared: &SharedNodeState, item: CommandWithOrigin) -> Result<Reply, ProposeError> {
     let mut replies = shared.replica.propose_internal(vec![item]).await;
     replies.pop().unwrap_or(Err(ProposeError::Stopped))

@@ -1,7 +1,8 @@
-//! Traces: each run gets a span, with the time that it waited for a worker and, from the workers, its attempts below it.
+//! Tracing of runs. Each run gets a span. One child span covers the wait for a worker, and the workers record a child span for each
+//! attempt.
 //!
-//! The ids of a run's span depend only on the run. So all leaders compute the same, and nothing has to be stored. Spans are best effort:
-//! those of runs that end while no leader watches are missing.
+//! The ids of a run's span are derived from the run, so every leader computes the same ids and nothing has to be stored. Tracing is best
+//! effort: a run gets no span if no leader observes its end.
 
 use super::LeaderTerm;
 use crate::shared::{SharedNodeState, StopOnFault};
@@ -15,17 +16,18 @@ use sched_worker::traces::{KeyValue, Span, SpanKind};
 use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-/// The span of a run, and what it belongs to.
+/// The trace context of a run's span, and the contexts of related spans.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct SpanContexts {
     own: TraceContext,
-    /// Call that asked for the run.
+    /// Trace context of the call that requested the run. It is the span's parent.
     parent: Option<TraceContext>,
-    /// Call that submitted a recurring task. It has a trace of its own, which would otherwise never end.
+    /// Trace context of the call that submitted the recurring task. It is not used as the parent, because a trace that contained every run
+    /// of the task would never end.
     cause: Option<TraceContext>,
 }
 
-/// Returns the call to whose trace a run belongs.
+/// Returns the trace context of the call that requested this run, if any. For a one-time task, this is the call that submitted the task.
 fn caller_trace(run: &Run, task: &Task) -> Option<TraceContext> {
     let is_only_run =
         ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot && run.origin.is_scheduled();
@@ -33,7 +35,7 @@ fn caller_trace(run: &Run, task: &Task) -> Option<TraceContext> {
 }
 
 fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
-    // A run that is retried by an operator ends again, and gets another span.
+    // Include `tries_before` in the seed, so that a run gets a new span when an operator retries it.
     let seed = format!("{cluster} {} {}", run.id, run.tries_before.unwrap_or(0));
     match caller_trace(run, task) {
         Some(parent) => SpanContexts { own: parent.child(seed.as_bytes()), parent: Some(parent), cause: None },
@@ -41,7 +43,7 @@ fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
     }
 }
 
-/// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
+/// Returns the trace context for the attempts of a run. If no trace collector is configured, the caller's context is passed on unchanged.
 pub(crate) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &Task) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
         Some(span_contexts(&shared.cluster_id(), run, task).own)
@@ -50,7 +52,7 @@ pub(crate) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &
     }
 }
 
-/// Records the spans of runs that end, until the term ends.
+/// Records a span whenever a run ends, for as long as this node is the leader.
 pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     if !term.tracer.is_enabled() {
         drop(effects);
@@ -77,7 +79,7 @@ fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), St
     let view = shared.replica.view();
     let cluster = shared.cluster_id();
     for id in std::iter::once(first).chain(ended) {
-        // It can be deleted or retried meanwhile.
+        // Skip the run if it has been deleted or retried since it ended.
         let (Some(run), Some(task)) = (state::read_run(&view, id)?, state::task(&view, id.task)?) else {
             continue;
         };
@@ -90,7 +92,7 @@ fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), St
     Ok(())
 }
 
-/// Returns the span of an ended run, and the one of its wait for a worker.
+/// Returns two spans for an ended run: a span for the whole run, and a child span for the time that it waited for a worker.
 fn build_spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
     let SpanContexts { own, parent, cause } = span_contexts(cluster, run, task);
     let ended_at = run.ended_at.unwrap_or(run.scheduled_at);

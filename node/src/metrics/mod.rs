@@ -1,8 +1,8 @@
-//! The page of metrics for Prometheus.
+//! The metrics page for Prometheus.
 //!
-//! It is built for each scrape, from numbers that exist anyway, so it costs the same however many tasks there are. Numbers of tasks and
-//! runs come from this node's tables: every node has them, but they are outdated on a node without contact. Most others concern this node,
-//! or what it did as the leader.
+//! The page is built for each scrape from existing counters, so its cost does not depend on the number of tasks. Task and run counts come
+//! from this node's tables. Every node reports these counts, but they are outdated on a node that has lost contact with the cluster. Most
+//! other metrics describe this node, or its work as the leader.
 
 mod text;
 
@@ -24,13 +24,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use text::TextFormat;
 
-/// Problems of each kind that get a series of their own.
+/// Maximum number of problems per kind that are exported as individual time series.
 const PROBLEM_SERIES_MAX: usize = 500;
 
 /// Labels of a series.
 type Labels = Vec<(&'static str, String)>;
 
-/// Returns the page, in the form that the caller accepts.
+/// Returns the metrics page, in the format that the `Accept` header asks for.
 pub(crate) async fn handle_scrape(
     shared: Arc<SharedNodeState>,
     term: Option<Arc<LeaderTerm>>,
@@ -38,7 +38,7 @@ pub(crate) async fn handle_scrape(
 ) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     let form = TextFormat::from_accept_header(accepted.unwrap_or_default());
-    // It reads tasks, and can wait for the disk.
+    // Collect the metrics off the async threads, because this reads tasks and can block on the disk.
     match offload(move || form.render(&collect_metrics(&shared, term.as_deref()))).await {
         Ok(text) => ([(header::CONTENT_TYPE, form.content_type())], text).into_response(),
         Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "see the log of the node\n").into_response(),
@@ -92,7 +92,7 @@ impl MetricsPage {
     }
 }
 
-/// Gauges that differ by their labels, in the given order.
+/// The values of one gauge metric, each with its own labels. They are written in list order.
 #[derive(Debug)]
 struct Series<N>(Vec<(Labels, N)>);
 
@@ -137,7 +137,7 @@ fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
 fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
-    // Only 32 bits are shown, because the value of a metric is a floating-point number.
+    // Export only 32 bits of the hash, because a metric's value is a floating-point number and cannot hold all 64 bits exactly.
     page.gauge("state_hash", "Hash of all changes of the tables; equal at equal log positions", meta.history >> 32);
     page.gauge("tasks", "Tasks kept", meta.tasks);
     page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks + meta.named_ended_tasks);

@@ -1,19 +1,19 @@
-//! Forms of the page: `OpenMetrics`, which Prometheus asks for, and the older text format, for `curl` and `promtool`.
+//! Formats of the metrics page. Prometheus asks for `OpenMetrics`, while `curl` and `promtool` get the older text format.
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
-/// Form of the page.
+/// Format of the metrics page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TextFormat {
     /// `OpenMetrics` 1.0.
     Open,
-    /// Text format 0.0.4 of Prometheus.
+    /// The Prometheus text format, version 0.0.4.
     Plain,
 }
 
 impl TextFormat {
-    /// Returns the form for the value of a header `accept`.
+    /// Chooses the format from the value of the `Accept` header.
     pub(super) fn from_accept_header(accepted: &str) -> Self {
         if accepted.contains("application/openmetrics-text") { TextFormat::Open } else { TextFormat::Plain }
     }
@@ -36,8 +36,8 @@ impl TextFormat {
     }
 }
 
-/// Translates `OpenMetrics` into the older format. That format names the series of counters, not their family, and has neither info metrics
-/// nor units.
+/// Translates `OpenMetrics` into the older Prometheus text format. In the older format, the `HELP` and `TYPE` lines of a counter include
+/// the suffix `_total`, and there are no info metrics and no units.
 fn to_prometheus_text(open: &str) -> String {
     let (mut text, mut help) = (String::with_capacity(open.len()), "");
     for line in open.lines() {

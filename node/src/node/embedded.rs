@@ -1,7 +1,7 @@
-//! The worker inside this node: it uses the same stream as a remote one, dialled to whichever node leads.
+//! The worker that is embedded in this node.
 //!
-//! So the leader needs no special case for it. This module only configures the worker and tells it the leader's address; runs are executed
-//! by `sched-worker`.
+//! It opens a stream to the current leader just as a remote worker does, so the leader needs no special case for it. This module only
+//! configures the worker and tells it the leader's address. `sched-worker` executes the runs.
 
 use crate::shared::SharedNodeState;
 use crate::{backup, clock};
@@ -20,7 +20,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Time for runs to end on a removed node, or on one whose terminal was closed. A run without a time limit has no other end.
+/// How long a node waits for its runs to finish after it was removed or its terminal was closed. Without this timeout, a run that has no
+/// time limit could go on forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 
 /// The node's own worker.
@@ -38,7 +39,8 @@ impl EmbeddedWorker {
     ) -> Result<Self, WorkerError> {
         let (tx, nodes) = watch::channel(Vec::new());
         let options = WorkerOptions {
-            // A worker that only makes backups gets a suffix, which leaves the node's name free for a `schedworker` on the same machine.
+            // If the built-in worker only makes backups, add a suffix to its name. This leaves the node's name free for a `schedworker` on
+            // the same machine.
             name: shared.config.name.clone() + if shared.config.runs_tasks() { "" } else { ".node" },
             slots: shared.config.slots,
             labels: shared.config.labels.clone(),
@@ -89,7 +91,8 @@ fn task_options(shared: &SharedNodeState) -> TaskOptions {
     TaskOptions { rules: config.owner.clone(), data_dir: config.data_dir.clone(), is_local: config.is_private() }
 }
 
-/// Passes the leader's address to the worker. It reaches this node by loopback, whatever the node advertises to others.
+/// Keeps the worker informed of the leader's address. If this node is the leader, the worker gets the node's local address instead of the
+/// advertised address.
 async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to: watch::Sender<Vec<String>>) {
     let this = shared.replica.node();
     let own = own_address(shared.config.listen);
@@ -117,7 +120,8 @@ async fn watch_journal_failure(shared: Arc<SharedNodeState>, mut status: watch::
 }
 
 fn leader_address(role: &Role, this: sched_core::NodeId, own: &str) -> Option<String> {
-    // A new member can hear of its leader before it has the membership with the addresses.
+    // Ignore a leader without an address. A new member can learn who leads before it receives the member list, which contains the
+    // addresses.
     let leader = role.leader.as_ref().filter(|leader| !leader.client_address.is_empty())?;
     Some(if leader.node == this { own.to_owned() } else { leader.client_address.clone() })
 }

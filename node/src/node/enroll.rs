@@ -1,7 +1,7 @@
-//! Decides which new nodes get the cluster key: those with a join token.
+//! Gives the cluster key to new nodes that present a join token.
 //!
-//! The token is redeemed through the log, so its limits hold whichever member is asked. The transport is in `sched-raft`, and the new
-//! node's side in `keys/obtain.rs`.
+//! The token is redeemed through the Raft log, so the token's limits apply no matter which member the new node asks. The transport is in
+//! `sched-raft`, and the code for the new node is in `keys/obtain.rs`.
 
 use crate::auth::authenticate;
 use crate::keys::Keys;
@@ -16,15 +16,16 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use tonic::Status;
 
-/// Gives this node's cluster keys to others.
+/// Hands out the cluster keys to other nodes.
 pub(crate) struct EnrollmentService {
     keys: Arc<Keys>,
-    /// Set once the services run. Weak, because they own the replica, which owns this.
+    /// Set once the node's services are running. The reference is weak to avoid a cycle: the services own the replica, which owns this
+    /// struct.
     shared: OnceLock<Weak<SharedNodeState>>,
 }
 
 impl EnrollmentService {
-    /// Returns the service for a node that is still starting: members get the keys, and new nodes have to wait.
+    /// Creates the service while this node is still starting. Existing members can already fetch the keys, but new nodes have to wait.
     pub(crate) fn new(keys: Arc<Keys>) -> Self {
         let shared = OnceLock::new();
         Self { keys, shared }
@@ -32,7 +33,7 @@ impl EnrollmentService {
 
     /// Lets new nodes in.
     pub(crate) fn start_admitting_nodes(&self, shared: &Arc<SharedNodeState>) {
-        // Called once.
+        // `set` cannot fail, because this method is called only once.
         let _ = self.shared.set(Arc::downgrade(shared));
     }
 }
@@ -43,8 +44,8 @@ impl KeyHolder for EnrollmentService {
         let shared = self.shared.get().and_then(Weak::upgrade);
         let shared = shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
         let access = authenticate(&shared, token)?;
-        // The request key is the same in each attempt of a node, so that the node can repeat a call whose reply was lost. `apply` decides
-        // whether the token allows joining.
+        // A joining node gets the same request key on every try, so it can safely retry if a reply was lost. `apply` decides whether the
+        // token allows joining.
         let request = RequestKey::Caller { namespace: String::new(), key: format!("enter {} {}", node.node, node.key) };
         let change = AccessChange::Enter { node: NodeId(node.node) };
         let item = CommandWithOrigin {

@@ -12,14 +12,14 @@ use std::path::Path;
 pub struct Report {
     /// Human-readable report.
     pub text: String,
-    /// Whether the data is sound.
+    /// Whether the data satisfies all invariants.
     pub sound: bool,
 }
 
 /// Opens a data folder, reads all of its tables and checks every invariant.
 ///
 /// # Errors
-/// The path is not a data folder, or the folder is in use or damaged.
+/// Fails if the path is not a data folder, or the folder is in use or damaged.
 pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
     let data = DataDir::open(path)?;
     let identity = data.identity();

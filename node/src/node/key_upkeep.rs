@@ -1,7 +1,7 @@
-//! Upkeep while a node runs: the cluster's keys, the members, and the certificate for browsers.
+//! Background maintenance of the cluster keys, the stored member list, and the certificate for browsers.
 //!
-//! The log records only which keys are valid, never the keys. So each node compares its files with that record, and fetches a missing key
-//! from the leader. Rotations are started elsewhere, in the API.
+//! The Raft log records which keys are valid, but never contains the keys themselves. Each node therefore compares its key files with that
+//! record, and fetches a missing key from the leader. Key rotations are started in the API, not here.
 
 use crate::clock;
 use crate::shared::{SharedNodeState, offload};
@@ -13,21 +13,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Interval between two complete checks. A change of the valid keys ends it early.
+/// Interval between two complete checks. If the set of valid keys changes, the next check starts at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two checks of the files of the certificate for browsers.
+/// How often the node checks the certificate files that it uses for browsers.
 const WEB_CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between two requests for a missing key.
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Keeps the keys up to date, until it is aborted. `plain` shows the cluster's certificate.
+/// Keeps this node's keys up to date, until the tokio task is aborted. Also updates the cluster certificate that `plain` shows to clients
+/// that connect without TLS.
 pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCertificate>, plain: PlaintextHandler) {
     let mut changes = shared.watchers.access_changes();
     let (mut web_from, mut fetch_from) = (Instant::now(), Instant::now());
     let (mut web_problem, mut key_problem, mut members) = (LogOnce::default(), LogOnce::default(), Vec::new());
     let mut in_use = (shared.keys.trusted_servers(), shared.keys.issuer().fingerprint());
     loop {
-        // Before the tables are read, so that no change is missed.
+        // Mark the notification as seen before reading the tables, so that no change is missed.
         changes.borrow_and_update();
         if Instant::now() >= web_from {
             web_from = Instant::now() + WEB_CERTIFICATE_CHECK_INTERVAL;
@@ -49,17 +50,18 @@ pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCert
             shared.channels.clear();
             plain.replace_certificate(&shared.keys.issuer());
         }
-        // The sender lives as long as this node, so the wait cannot fail.
+        // The channel's sender lives as long as this node, so `changed` cannot fail.
         let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
     }
 }
 
-/// A problem that is logged once, until it is over.
+/// Remembers the latest error, so that an error that persists is logged only once.
 #[derive(Default)]
 struct LogOnce(Option<String>);
 
 impl LogOnce {
-    /// Returns the result of some work. An outer error is a panic, which is logged elsewhere.
+    /// Returns the value of a successful `outcome`. Logs the inner error unless it repeats the previous error. The outer error stands for a
+    /// panic, which is logged elsewhere.
     fn log_if_new<T, E: Display, P>(&mut self, what: &str, outcome: Result<Result<T, E>, P>) -> Option<T> {
         match outcome.ok()? {
             Ok(result) => {
@@ -78,7 +80,7 @@ impl LogOnce {
     }
 }
 
-/// Gets the cluster keys from the leader, which knows this node by its own key.
+/// Fetches the cluster keys from the leader. This node authenticates with its node key.
 async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     let Some(leader) = shared.role().leader else {
         return;
@@ -102,7 +104,7 @@ async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     }
 }
 
-/// Stores the addresses and keys of the other members when they have changed. Returns what is stored.
+/// Stores the addresses and keys of the other members if they differ from `known`. Returns the list that is stored afterwards.
 async fn store_members_if_changed(
     shared: &Arc<SharedNodeState>,
     known: Vec<(String, KeyHash)>,
@@ -122,7 +124,7 @@ async fn store_members_if_changed(
             tracing::debug!(%error, "list of members not stored");
             known
         }
-        // `offload` has logged any panic.
+        // Nothing is logged here, because `offload` has already logged any panic.
         Err(_) => known,
     }
 }

@@ -41,11 +41,12 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Time for the worker to leave before leadership is handed over. One whose runs take longer says goodbye to the next leader.
+/// How long a stopping node waits for its own worker to leave. After that, the node hands over leadership. If the worker's runs take
+/// longer, the worker sends its goodbye message to the next leader.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for calls in progress to finish.
+/// How long a stopping node waits for calls in progress to finish.
 const OPEN_CALLS_FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping the duties, closing the log and releasing the data folder.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,7 +82,7 @@ pub enum StartError {
         /// The data folder.
         data_dir: String,
     },
-    /// The system refused a thread.
+    /// The operating system could not create the consensus thread.
     #[error("the thread of consensus could not be started: {0}")]
     Thread(#[source] io::Error),
     /// The worker could not be started.
@@ -97,10 +98,10 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Binds both ports. For port 0, writes the chosen port to the configuration.
+    /// Binds the client port and the peer port. If a port is configured as 0, writes the port that the system chose to `config`.
     ///
     /// # Errors
-    /// A port is taken, or an address is not this machine's.
+    /// Fails if a port is in use, or an address does not belong to this machine.
     pub fn bind(config: &mut Config) -> Result<Self, StartError> {
         let bind = |setting, address| {
             TcpListener::bind(address).map_err(|source| StartError::Bind { setting, address, source })
@@ -110,11 +111,11 @@ impl Listeners {
         Self::from_sockets(config, client, peers)
     }
 
-    /// Takes ports that the caller has bound, for a node that must know its address before it is configured. They replace `listen` and
-    /// `peer_listen` in the configuration.
+    /// Uses sockets that the caller has already bound. This helps if a node's address must be known before the node is configured. The
+    /// sockets' addresses replace `listen` and `peer_listen` in `config`.
     ///
     /// # Errors
-    /// A listener has no address.
+    /// Fails if the local address of a socket cannot be read.
     pub fn from_sockets(config: &mut Config, client: TcpListener, peers: TcpListener) -> Result<Self, StartError> {
         let address = |setting, listener: &TcpListener, address| {
             listener.local_addr().map_err(|source| StartError::Bind { setting, address, source })
@@ -140,11 +141,11 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the data folder, joins or bootstraps the cluster in the background, and serves. Returns before there is a leader. A node that
-    /// gets the cluster key from others waits for them first.
+    /// Opens the data folder and starts serving. The node joins or bootstraps the cluster in the background, so this function does not wait
+    /// for a leader. It does wait if the cluster key must first be fetched from other nodes.
     ///
     /// # Errors
-    /// The configuration, the data folder or an address cannot be used. The message says what to do.
+    /// Fails if the configuration, the data folder or an address cannot be used. The error message says what to do.
     pub async fn start(config: Config, listeners: Listeners) -> Result<Self, StartError> {
         Self::start_with(config, listeners, supervisor_client::supervisor_program_path()).await
     }
@@ -167,7 +168,7 @@ impl Node {
         }
         let (free, released) = oneshot::channel();
         data.on_release(move || {
-            // There is no receiver if the process ends first.
+            // Ignore a send error: the receiver is gone if the process is already exiting.
             let _ = free.send(());
         });
         let identity = data.identity();
@@ -176,7 +177,7 @@ impl Node {
         let clock = Arc::new(Clock::default());
         let consensus = ConsensusThread::start().map_err(StartError::Thread)?;
         let peers = {
-            // A socket belongs to the runtime in which it is registered.
+            // Enter the consensus runtime, because a socket is driven by the runtime in which it is registered.
             let _within = consensus.handle.enter();
             Tcp::new(listeners.peers, keys.identity())
         };
@@ -238,7 +239,7 @@ impl Node {
         self.services.api.keys.fingerprint().to_string()
     }
 
-    /// Returns the configuration, with the actual ports.
+    /// Returns the node's configuration, with the ports on which it actually listens.
     pub fn config(&self) -> &Config {
         &self.services.api.config
     }
@@ -255,24 +256,24 @@ impl Node {
 
     /// Waits until the node knows a leader.
     pub async fn wait_until_ready(&self) {
-        // The channel stays open as long as this node lives.
+        // The wait cannot fail, because the channel stays open as long as this node lives.
         let _ = self.services.api.replica.watch_role().wait_for(|role| role.leader.is_some()).await;
     }
 
-    /// Waits until this node cannot become part of a cluster, and returns the reason and the remedy.
+    /// Waits until joining or bootstrapping a cluster has failed for good. Returns a message with the reason and the remedy.
     pub async fn wait_until_refused(&self) -> String {
         let mut bootstrap = self.services.api.replica.watch_bootstrap_state();
         loop {
             if let BootstrapState::Failed { reason } = &*bootstrap.borrow_and_update() {
                 return reason.clone();
             }
-            // The channel stays open as long as this node lives.
+            // The wait cannot fail, because the channel stays open as long as this node lives.
             let _ = bootstrap.changed().await;
         }
     }
 
-    /// Waits until this node was removed from the cluster and its worker's runs have ended. The node is useless then: [`stop`](Self::stop)
-    /// it.
+    /// Waits until this node has been removed from the cluster and its worker's runs have ended. The node then has nothing left to do, so
+    /// the caller should [`stop`](Self::stop) it.
     pub async fn wait_until_removed(&self) {
         self.services.api.replica.wait_removed().await;
         self.drain_worker().await;
@@ -283,21 +284,22 @@ impl Node {
         self.services.api.replica.wait_removed().now_or_never().is_some()
     }
 
-    /// Waits some seconds for the removal of this node, if its StatefulSet has shrunk below it. Call it before [`stop`](Self::stop).
+    /// If the StatefulSet was scaled down and no longer includes this pod, waits a few seconds for the cluster to remove this node. Call
+    /// this before [`stop`](Self::stop).
     pub async fn leave_if_scaled_down(&self) {
         if let Some(set) = self.services.api.stateful_set.get() {
             set.leave_if_scaled_down(&self.services.api.replica).await;
         }
     }
 
-    /// Lets the worker take no new runs, and waits until its current ones have ended.
+    /// Stops the worker from accepting new runs, and waits until its current runs have ended.
     pub async fn drain_worker(&self) {
         if let Some(worker) = &self.worker {
             worker.drain().await;
         }
     }
 
-    /// Ends the runs of the node's worker, which takes no new ones. Returns how many there were.
+    /// Terminates the runs of the node's worker, and stops it from accepting new runs. Returns the number of terminated runs.
     pub async fn end_runs(&self) -> usize {
         match &self.worker {
             Some(worker) => worker.end_runs().await,
@@ -312,7 +314,8 @@ impl Node {
         shared.stopping.cancel();
         let drain_timeout = Duration::from_millis(shared.config.drain_ms);
         let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(drain_timeout)));
-        // A goodbye during a hand-over would be lost, and the runs that were assigned meanwhile would wait for the lease.
+        // Let the worker leave first, because its goodbye message would be lost during a leadership transfer. Runs assigned to the worker
+        // in the meantime would then wait until its lease expires.
         if let Some(leaving) = &mut worker
             && timeout(WORKER_STOP_TIMEOUT, leaving).await.is_ok()
         {
@@ -329,7 +332,7 @@ impl Node {
             }
         }
         if let Some(worker) = worker {
-            // A panic is reported where it happens.
+            // Ignore the result, because a panic in the task has already been reported.
             let _ = worker.await;
         }
         self.services.stop_leader_jobs();
@@ -343,7 +346,7 @@ impl Node {
         self.background.iter().for_each(JoinHandle::abort);
         let node = shared.replica.node();
         drop((shared, self.services.api));
-        // Wait, so that the next node on this folder does not find it in use.
+        // Wait until the data folder is released, so that the next node to open it does not find it in use.
         if timeout(CLOSE_TIMEOUT, self.released).await.is_err() {
             tracing::warn!("data folder not released in time");
         }
@@ -359,7 +362,7 @@ async fn wait_caught_up_and_ensure_key_secret(shared: Arc<SharedNodeState>) {
     }
 }
 
-/// Returns the certificate for browsers and monitoring, with all names by which they reach this node.
+/// Returns the certificate that this node presents to browsers and monitoring tools. It covers all names that they use to reach this node.
 fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, TrustError> {
     let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -370,8 +373,8 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
     WebCertificate::new(keys.issuer(), names, config.web_certificate_files(), clock::unix_seconds_now())
 }
 
-/// Starts the worker. If it cannot read its journal, the node runs without it, because the cluster relies on the node's vote and its copy
-/// of the data.
+/// Starts the embedded worker. If the worker cannot read its journal, the node continues without a worker, because the cluster still relies
+/// on the node's vote and its copy of the data.
 fn start_worker(
     shared: &Arc<SharedNodeState>,
     data: &DataDir,
@@ -402,7 +405,7 @@ fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options.name.clone_from(&config.name);
     options.initial_cluster.clone_from(&config.initial_cluster);
     options.join.clone_from(&config.join);
-    // The three times keep the proportions of their defaults.
+    // Scale the heartbeat interval and both election timeouts by the same factor, to keep their default ratios.
     let scale = |ms| ms * config.election_timeout_ms / sched_raft::ELECTION_TIMEOUT_MS_DEFAULT.start;
     options.heartbeat_ms = scale(options.heartbeat_ms);
     options.election_timeout_ms_min = scale(options.election_timeout_ms_min);
@@ -413,7 +416,8 @@ fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
 
 fn async_listener(config: &Config, listener: TcpListener) -> Result<tokio::net::TcpListener, StartError> {
     let convert = || {
-        // After a failover, all workers connect at once. The kernel cuts this to its own limit.
+        // Ask for the largest possible backlog, because all workers connect at once after a failover. The kernel caps the value at its own
+        // limit.
         rustix::net::listen(&listener, i32::MAX)?;
         listener.set_nonblocking(true)?;
         tokio::net::TcpListener::from_std(listener)

@@ -1,21 +1,23 @@
-//! The limit of open files. Sockets of callers must not use it up: a node that cannot open a file of its tables stops.
+//! Manages the limit on open files.
 //!
-//! So the node raises the limit at its start, keeps a reserve for files, and derives the limit of connections from the rest.
+//! Client sockets must not use up all file descriptors, because a node stops if it cannot open a database file. The node therefore raises
+//! the limit at startup, reserves some descriptors for files, and derives the connection limit from the rest.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Soft limit that a node asks for, as in its systemd unit. Commands inherit it, and some of them close each possible descriptor.
+/// Soft limit on open files that a node asks for. Its systemd unit sets the same value. The limit is not higher because commands inherit
+/// it, and some commands try to close every possible descriptor.
 const SOFT_LIMIT_TARGET: u64 = 65_536;
-/// Files that are kept for log, tables, peers and runs, or half of a lower limit.
+/// Number of file descriptors reserved for the log, tables, peers and runs. At most half of the open-file limit is reserved.
 const RESERVED_FILES: u64 = 2048;
 
-/// Raises the soft limit of this process, as far as the hard limit allows. Shells and containers often begin with 1,024.
+/// Raises this process's soft limit on open files, within the hard limit. In shells and containers, the soft limit is often only 1,024.
 pub fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(SOFT_LIMIT_TARGET, |maximum| maximum.min(SOFT_LIMIT_TARGET));
     if current.is_some_and(|current| current < wanted) {
         let current = Some(wanted);
-        // `SocketLimits::from_rlimit` reports a limit that stays too low.
+        // Ignore a failure, because `SocketLimits::from_rlimit` warns if the limit stays too low.
         let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
     }
 }
@@ -28,7 +30,8 @@ pub(crate) struct SocketLimits {
 }
 
 impl SocketLimits {
-    /// Returns the limits for a setting, and warns if the limit of open files lowers it.
+    /// Derives the socket limits from the setting `connections_max` and the open-file limit. Warns if fewer connections are possible than
+    /// configured.
     pub(crate) fn from_rlimit(connections_max: u32) -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let sockets = Self::from_file_limit(files, connections_max);
@@ -42,7 +45,8 @@ impl SocketLimits {
         sockets
     }
 
-    /// Of six spare files, connections get four, handshakes one, and the streams that a follower passes on to the leader one.
+    /// Divides up the unreserved file descriptors: 4/6 for connections, 1/6 for handshakes, and 1/6 for the streams that a follower
+    /// forwards to the leader.
     fn from_file_limit(files: u64, connections_max: u32) -> Self {
         let spare = files - RESERVED_FILES.min(files / 2);
         let sixth = u32::try_from(spare / 6).unwrap_or(u32::MAX).max(1);

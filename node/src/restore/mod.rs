@@ -1,8 +1,8 @@
 //! `schednode restore`: makes a new cluster from a backup.
 //!
-//! The whole file is verified before anything is written. The new cluster has one node and starts shut down, so that nothing runs twice
-//! while the old one lives. No worker continues the runs that were in progress at the backup: they are lost or due again, according to
-//! their policies.
+//! The whole file is verified before anything is written. The new cluster has one node and starts with its scheduler shut down, so that no
+//! task runs twice if the old cluster is still alive. Runs that were in progress at the time of the backup are not continued. Depending on
+//! its policy, each such run is marked as lost or becomes due again.
 
 use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
 use crate::clock::wall_clock_now;
@@ -25,14 +25,15 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use tokio::sync::oneshot;
 
-/// First bytes of the backups of all releases.
+/// Every backup file starts with these bytes, whichever release wrote it.
 const MAGIC_PREFIX: &[u8] = b"sched backup ";
-/// More ids of tasks, or of tokens, than any cluster gives out in a second. After a century, ids still fit into a number of JSON.
+/// Upper bound on the number of task ids or token ids that a cluster issues per second. Even after a century at this rate, ids still fit
+/// into a JSON number.
 const IDS_PER_SECOND_MAX: u64 = 1_000_000;
-/// How far the clock of this machine may be behind that of the old cluster, in seconds.
+/// How many seconds this machine's clock may lag behind the old cluster's clock.
 const CLOCK_LAG_SECONDS_MAX: u64 = 600;
 
-/// Why a backup was not restored. Then nothing is left of it in the data folder.
+/// Why a restore failed. A failed restore leaves no files in the data folder.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The file is not a complete backup that this release can read.
@@ -40,10 +41,10 @@ pub enum RestoreError {
     File {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         problem: String,
     },
-    /// The cluster key in the backup is encrypted.
+    /// The cluster key in the backup is encrypted, and the passphrase is missing or wrong.
     #[error("the cluster key in the backup is encrypted, and {0}")]
     Passphrase(&'static str),
     /// The data folder cannot be used.
@@ -60,26 +61,29 @@ pub enum RestoreError {
 /// A restored cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RestoreSummary {
-    /// Its only node.
+    /// Id of the restored cluster's only node.
     pub node: NodeId,
-    /// Time of the state.
+    /// Time at which the backup captured the state.
     pub at: Timestamp,
     /// Whether the backup had the cluster key.
     pub has_key: bool,
     /// Number of tasks.
     pub tasks: u64,
-    /// Number of runs that are lost: an operator must decide whether they did their work.
+    /// Number of runs whose outcome is unknown. An operator must decide whether these runs did their work.
     pub lost: u64,
-    /// Descriptions of the tokens that are valid. They may have been revoked after the backup.
+    /// Descriptions of the tokens that are valid in the restored cluster. The old cluster may have revoked some of these tokens after the
+    /// backup.
     pub valid_tokens: Vec<String>,
 }
 
-/// Makes a new cluster in an empty folder, or one that does not exist. Blocks while it copies.
+/// Creates a new cluster from a backup. `data_dir` must be empty or not exist yet. Blocks the thread while copying.
 ///
-/// `file` may be `s3://BUCKET/FILE`, or `s3://BUCKET/FOLDER` for the newest backup there. `revoke_tokens` revokes all tokens in it.
+/// `file` may be `s3://BUCKET/FILE`, or `s3://BUCKET/FOLDER` for the newest backup in that folder. If `revoke_tokens` is set, all tokens in
+/// the backup are revoked.
 ///
 /// # Errors
-/// The file is damaged, truncated or not a backup; the folder contains something or cannot be written; the passphrase is missing or wrong.
+/// Fails if the file is damaged, truncated or not a backup, if the folder is not empty or not writable, or if the passphrase is missing or
+/// wrong.
 pub async fn restore(
     file: &Path,
     data_dir: &Path,
@@ -95,14 +99,14 @@ pub async fn restore(
             let (released, is_released) = oneshot::channel::<()>();
             data.on_release(move || drop(released));
             let restored = populate_data_dir(data, data_dir, &mut backup, &keys, revoke_tokens).await;
-            // The databases are closed by then.
+            // Wait until the data folder is released, which means that the databases are closed.
             let _ = is_released.await;
             restored
         }
         Err(error) => Err(error.into()),
     };
     if restored.is_err() {
-        // The first error counts. Files that cannot be removed now are removed by the next attempt.
+        // Ignore cleanup errors, so that the original error is reported. The next restore removes any files that are left over.
         let removed = DataDir::abandon_restore(data_dir);
         if is_new && removed.is_ok() {
             let _ = std::fs::remove_dir(data_dir);
@@ -159,11 +163,11 @@ async fn populate_data_dir(
     })
 }
 
-/// Returns the log index at which a cluster begins that is restored now: the time in microseconds.
+/// Returns the first log index for a cluster that is restored at `now`. The index is that time in microseconds.
 ///
-/// No log grows by an entry per microsecond. So the index is larger than all indexes of the old cluster, which may have continued since the
-/// backup, and of clusters restored before. Attempt tokens contain it: they never repeat, and a system that compares them rejects the old
-/// cluster.
+/// Every log grows by less than one entry per microsecond. This index is therefore larger than any index in the old cluster, even if that
+/// cluster kept running after the backup, and in any cluster restored earlier. Attempt tokens contain the log index, so they never repeat,
+/// and an external system that compares tokens rejects the old cluster's attempts.
 fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(0).saturating_mul(1000)
 }
@@ -171,7 +175,8 @@ fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
 /// Shuts the scheduler down, and takes back all runs from the workers of the old cluster.
 fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
     let mut tables = OfflineTables::new(group)?;
-    // The old cluster may have continued until now, and so may a cluster that was restored from the same backup before.
+    // Skip all ids that could have been issued since the backup, either by the old cluster or by a cluster restored earlier from the same
+    // backup.
     let age_ms = wall_clock_now().millis_since(state::read_counters_and_flags(&group.state.view())?.now);
     let skipped_ids = (u64::try_from(age_ms / 1000).unwrap_or(0) + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
     tables.apply(Command::Restored { message, skipped_ids })?;
@@ -192,7 +197,7 @@ fn revoke_all_tokens(group: &RaftGroupStorage) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// Changes restored tables as if their log continued.
+/// Applies commands directly to the restored tables, as if the commands were the next entries in the Raft log.
 struct OfflineTables<'a> {
     group: &'a RaftGroupStorage,
     membership: Vec<u8>,
@@ -211,7 +216,7 @@ impl<'a> OfflineTables<'a> {
         let at = apply::LogPosition { index: self.last.index, term: self.last.term };
         let entry = Entry {
             term: at.term,
-            // The time of the state stands still until the new cluster has confirmed its own.
+            // Use the earliest timestamp, so that the stored time does not advance until the new cluster has confirmed its own clock.
             now: Timestamp::MIN,
             items: vec![CommandWithOrigin::from_leader(command)],
         };
@@ -233,12 +238,12 @@ struct Backup {
     file: File,
     head: BackupHeader,
     manifest: Manifest,
-    /// Where the first file begins.
+    /// Byte offset in the backup at which the first contained file begins.
     files_at: u64,
 }
 
 impl Backup {
-    /// Reads everything before the files, and checks the length.
+    /// Opens a backup, reads its header and manifest, and checks that the backup has the expected size.
     async fn open(path: &Path) -> Result<Self, RestoreError> {
         let bad = |problem: String| RestoreError::File { path: path.to_owned(), problem };
         let failed = |error: io::Error| bad(error.to_string());
@@ -290,7 +295,7 @@ impl Backup {
         Ok(Self { path: path.to_owned(), file, head, manifest, files_at })
     }
 
-    /// Compares all files with their hashes.
+    /// Checks each file in the backup against its hash in the manifest.
     fn verify(&mut self) -> Result<(), RestoreError> {
         let (path, mut hash) = (self.path.clone(), Context::new(&SHA256));
         self.for_each_chunk(|file, offset, bytes| {
@@ -309,7 +314,7 @@ impl Backup {
         })
     }
 
-    /// Makes the files the tables of a group.
+    /// Installs the files in the backup as the tables of a Raft group.
     fn install(&mut self, group: &RaftGroupStorage) -> Result<(), RestoreError> {
         let mut writer = group.snapshots.begin_receive(self.manifest.clone())?;
         self.for_each_chunk(|file, offset, bytes| Ok(writer.write_chunk(&file.name, offset, bytes)?))?;
@@ -344,7 +349,7 @@ impl Backup {
     }
 }
 
-/// Reads a length and as many bytes.
+/// Reads a 4-byte length, and then that many bytes.
 fn read_length_prefixed(file: &mut File) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     file.read_exact(&mut length)?;

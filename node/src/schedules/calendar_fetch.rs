@@ -1,10 +1,10 @@
-//! Reads the sources of calendars: iCalendar files on the web, and files of this node.
+//! Reads calendars from iCalendar files, either on the web or on this node's disk.
 //!
-//! Requests reach only the addresses that the rules of the namespace allow, like those of http tasks and webhooks. Redirects are followed,
-//! because calendars move; the address of each is checked, too.
+//! As with HTTP tasks and webhooks, requests may reach only the addresses that the namespace's rules allow. Redirects are followed, because
+//! calendar URLs change, and each redirect target is checked too.
 //!
-//! A file is always read completely, even if its server could report that it has not changed: its recurring events must be expanded
-//! further.
+//! A file is always read completely, even if its server could report that it is unchanged. This is because its recurring events must be
+//! expanded further into the future as time passes.
 
 use crate::offload::offload;
 use crate::zones::SystemZones;
@@ -22,29 +22,31 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Timeout for the whole file, with all redirects.
+/// Timeout for downloading the whole calendar file, including all redirects.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of redirects.
 const REDIRECTS_MAX: usize = 5;
-/// Steps for the recurrence rules of a file: a tenth of what the command line takes, because the leader has other work.
+/// Maximum number of steps spent on expanding a file's recurrence rules. This is a tenth of the CLI's limit, because the leader has other
+/// work to do.
 const RECURRENCE_STEPS_MAX: u64 = calendar::RECURRENCE_STEPS_MAX / 10;
-/// The times of a calendar begin and end at multiples of this, so that a file that stays the same changes the calendar only once a month.
+/// The start and end of an imported calendar's time range are rounded to multiples of this value. If the file is unchanged, the stored
+/// calendar therefore changes only once a month.
 const TIME_RANGE_ROUNDING_MS: i64 = 30 * 86_400_000;
-/// Maximum number of left-out entries that the warnings name.
+/// Maximum number of skipped entries that get a warning of their own.
 const SKIPPED_ENTRY_WARNINGS_MAX: usize = 20;
 
-/// A calendar as its source has it now.
+/// A calendar that has just been read from its source.
 #[derive(Debug)]
 pub(crate) struct FetchedCalendar {
     pub(crate) calendar: CalendarSpec,
-    /// Ignored parts of the file, and assumptions, for people.
+    /// Human-readable warnings about skipped parts of the file, and about assumptions that the import made.
     pub(crate) warnings: Vec<String>,
 }
 
 /// Fetches the source of a calendar, and returns the calendar that it describes.
 ///
 /// # Errors
-/// Gives the reason why it cannot be read, without its address.
+/// Fails if the source cannot be read. The error message gives the reason, but omits the URL.
 pub(crate) async fn read(
     zones: &Arc<SystemZones>,
     rules: &NamespaceRules,
@@ -67,28 +69,28 @@ async fn fetch(rules: &NamespaceRules, source: &CalendarSource) -> Result<Vec<u8
     bytes.unwrap_or_else(|status| Err(status.message().to_owned()))
 }
 
-/// Reads a file of this node.
+/// Reads a file from this node's disk.
 fn read_local_file(url: &Url) -> Result<Vec<u8>, String> {
     let path = url.to_file_path().map_err(|()| "the address names no file".to_owned())?;
     let problem = |error: std::io::Error| format!("{}: {error}", path.display());
-    // Reading a pipe could block forever.
+    // Accept only regular files, because reading a pipe could block forever.
     if !std::fs::metadata(&path).map_err(problem)?.is_file() {
         return Err(format!("{} is not a file", path.display()));
     }
     let file = std::fs::File::open(&path).map_err(problem)?;
     let mut bytes = Vec::new();
-    // One byte more shows that the file is too large.
+    // Read one byte past the limit, so that an oversized file can be detected.
     let most = FILE_BYTES_MAX as u64 + 1;
     file.take(most).read_to_end(&mut bytes).map_err(problem)?;
     Ok(bytes)
 }
 
-/// Requests a file. Reasons name the host at most, because addresses can contain secrets.
+/// Downloads a file. Error messages show only the host, because the full URL can contain secrets.
 async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, String> {
     for _ in 0..=REDIRECTS_MAX {
         let host = url.host_str().unwrap_or_default().to_owned();
         rules.check_host(&host).map_err(|refusal| refusal.to_string())?;
-        // The client dials only addresses that the rules allow, whatever the name resolves to.
+        // This HTTP client connects only to addresses that the namespace's rules allow, no matter what the host name resolves to.
         let client = egress_client(&rules.egress_rule())?;
         let failed = |error: reqwest::Error| format!("{host}: {}", format_error_chain(&error.without_url()));
         let request = client

@@ -1,7 +1,7 @@
 //! The calendars of tasks, read from the tables and compiled with this machine's zone data.
 //!
 //! Many tasks share a calendar, so compiled calendars are cached until any calendar changes. Zone data differs between hosts, which is why
-//! this happens here and not in `apply`. Downloading is left to `calendar_fetch`.
+//! calendars are compiled here and not in `apply`. Downloading is left to `calendar_fetch`.
 
 use crate::state;
 use crate::zones::SystemZones;
@@ -15,13 +15,13 @@ use sched_core::task::{NextRun, Task, TaskStatus, catch_panic, compile_schedule}
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of cached calendars, of up to some tens of KiB each.
+/// Maximum number of cached calendars. A compiled calendar takes up to a few tens of KiB.
 const CACHED_CALENDARS_MAX: usize = 512;
 
 /// Cache of compiled calendars, cleared when any calendar changes.
 #[derive(Debug, Default)]
 pub(crate) struct CalendarCache {
-    /// Calendar generation of the cached entries.
+    /// Value of `calendar_generation` when the entries were cached. That counter changes whenever any calendar changes.
     generation: u64,
     kept: BTreeMap<(String, String), Arc<ClosedTimes>>,
 }
@@ -70,7 +70,8 @@ impl CalendarCache {
     }
 }
 
-/// Compiles a calendar. A missing one closes nothing: only a task without further occurrences can name one.
+/// Compiles a calendar. A missing calendar is treated as having no closed times. This is harmless, because only a task without further
+/// occurrences can refer to a missing calendar.
 fn compile_calendar(
     view: &impl View,
     zones: &dyn Zones,
@@ -84,7 +85,8 @@ fn compile_calendar(
     if let Some(Ok(closed)) = catch_panic(|| ClosedTimes::compile(&spec, zones)) {
         return Ok(closed);
     }
-    // This node lacks a zone that the accepting node knew. Use UTC: closed days that are some hours off are better than none at all.
+    // This node lacks the calendar's time zone, although the node that accepted the calendar knew it. Fall back to UTC, because shifting
+    // the closed days by a few hours is better than ignoring them.
     tracing::error!(calendar = name, zone = %spec.zone, "unknown time zone of a calendar, using UTC");
     let utc = CalendarSpec { zone: "UTC".to_owned(), ..spec };
     Ok(catch_panic(|| ClosedTimes::compile(&utc, zones)).and_then(Result::ok).unwrap_or_default())
@@ -109,7 +111,7 @@ pub(crate) fn compute_next_occurrence(
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         Some(NextOccurrenceFacts::compute(status, &mut Occurrences::new(&recurrence, &calendars)))
     };
-    // If the time zone is missing, the reply omits this part.
+    // If this node does not know the task's time zone, leave `facts` empty instead of failing the call.
     let mut facts = catch_panic(look).flatten().unwrap_or_default();
     if let NextRun::At(at) = facts.open.or(facts.after_pause).unwrap_or(status.next) {
         let calendars = &mut compile;

@@ -1,7 +1,7 @@
-//! What the node needs to compute run times: compiled schedules and calendars, and the files from which calendars are imported.
+//! Compiles schedules and calendars, and fetches calendar files. The node needs these to compute run times.
 //!
-//! The results depend on this machine's time zone data and on the network, so they cannot be part of `apply`. The leader computes with them,
-//! and puts only the resulting times into the log.
+//! This work depends on the machine's time zone data and on the network, so it cannot be part of `apply`. Instead, the leader computes the
+//! run times and puts only those times into the log.
 
 pub(crate) mod calendar_fetch;
 pub(crate) mod calendars;

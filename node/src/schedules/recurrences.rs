@@ -6,18 +6,18 @@ use sched_core::ids::TaskId;
 use sched_core::schedule::Recurrence;
 use std::collections::{HashMap, VecDeque};
 
-/// Maximum number of cached schedules, of some KiB each: some tens of MiB in total.
+/// Maximum number of cached schedules. A schedule takes a few KiB, so a full cache takes a few tens of MiB.
 const CACHED_SCHEDULES_MAX: usize = 4096;
 
-/// Retry delay, in milliseconds, for a schedule that does not compile or whose search fails. A system update may bring back its time zone,
-/// or a new release may fix the bug.
+/// Delay in milliseconds before a retry, if compiling a schedule or searching for its next occurrence fails. A retry can succeed after a
+/// system update restores a missing time zone, or a new release fixes a bug.
 pub(crate) const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
 
 /// Cache of the most recently used schedules. The key has the task's generation, so a changed task gets a new entry.
 #[derive(Debug, Default)]
 pub(crate) struct RecurrenceCache {
     kept: HashMap<(TaskId, u64), (Recurrence, u64)>,
-    /// Uses, oldest first. Only the last use of each key counts.
+    /// History of cache lookups, oldest first. Only a key's most recent lookup decides when the key is evicted.
     uses: VecDeque<((TaskId, u64), u64)>,
     clock: u64,
 }
@@ -47,7 +47,7 @@ impl RecurrenceCache {
         Ok(found)
     }
 
-    /// Evicts the least recently used schedules. Keeps the list of uses within twice the limit.
+    /// Evicts the least recently used schedules. Also limits `uses` to twice the capacity of the cache.
     fn trim(&mut self) {
         while self.kept.len() > CACHED_SCHEDULES_MAX || self.uses.len() > 2 * CACHED_SCHEDULES_MAX {
             let Some((key, used)) = self.uses.pop_front() else {

@@ -1,7 +1,7 @@
-//! Limits incomplete request messages: each must arrive in time, and together they have a bounded amount of memory.
+//! Limits partly received request messages. Each message has a deadline, and all of them share a memory budget.
 //!
-//! A client that announces a large message and sends half of it would hold memory for nothing. When memory runs out, the oldest incomplete
-//! message is dropped; honest ones are complete within milliseconds.
+//! Without these limits, a client could tie up memory by announcing a large message and sending only half of it. When the budget runs out,
+//! the oldest incomplete message is dropped, because well-behaved clients complete their messages within milliseconds.
 
 use axum::body::{Bytes, HttpBody};
 use futures::task::AtomicWaker;
@@ -17,13 +17,13 @@ use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Memory for all incomplete messages.
+/// Maximum total memory for all messages that are only partly received.
 pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Minimum time for a message to arrive.
+/// Base timeout for receiving a message. Large messages get extra time.
 const MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
-/// Minimum transfer rate, which gives larger messages more time.
+/// Slowest accepted transfer rate. It determines how much extra time a large message gets to arrive.
 const BYTES_PER_SECOND_MIN: u32 = 256 * 1024;
-/// Prefix of each gRPC message: a flag and its length.
+/// Size of the prefix before each gRPC message. The prefix holds a flag byte and the message's length.
 const PREFIX_BYTES: usize = 5;
 
 /// Accounts for the memory of incomplete messages.
@@ -37,7 +37,7 @@ pub(super) struct MemoryBudget {
 struct MemoryUsage {
     bytes: usize,
     begun: u64,
-    /// Sizes of the messages, in the order of their start.
+    /// Size and drop signal of each incomplete message, oldest message first.
     messages: BTreeMap<u64, (usize, Arc<MessageDroppedSignal>)>,
 }
 
@@ -72,7 +72,7 @@ impl MemoryBudget {
 }
 
 impl PartialMessage {
-    /// Adds received bytes, and drops the oldest messages while the limit is exceeded.
+    /// Counts newly received bytes against the memory limit, and drops the oldest incomplete messages while that limit is exceeded.
     fn grow(&self, bytes: usize) {
         let mut held = self.memory.held.lock();
         if let Some((size, _)) = held.messages.get_mut(&self.number) {
@@ -103,12 +103,13 @@ impl Drop for PartialMessage {
 struct Framing {
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// Missing bytes of the current message, once its prefix is complete.
+    /// Number of bytes still to be received for the current message. Set once its length prefix has arrived.
     missing: usize,
 }
 
 impl Framing {
-    /// Consumes bytes. Returns whether a message was completed, and how many bytes belong to an incomplete one.
+    /// Consumes `bytes`. Returns whether they completed a message, and how many trailing bytes belong to a message that is still
+    /// incomplete.
     fn consume(&mut self, mut bytes: &[u8]) -> (bool, usize) {
         let (mut completed, mut incomplete) = (false, 0);
         while !bytes.is_empty() {
@@ -145,14 +146,14 @@ impl Framing {
 /// The body of a request.
 pub(super) struct LimitedBody {
     inner: Body,
-    /// The request has only one message.
+    /// Whether the request consists of a single message rather than a stream.
     single: bool,
-    /// Absent for other requests than gRPC: their whole body is one message.
+    /// Tracks gRPC message boundaries. `None` for a non-gRPC request, whose whole body counts as one message.
     framing: Option<Framing>,
     part: Option<PartialMessage>,
     deadline: Option<Pin<Box<Sleep>>>,
     memory: Arc<MemoryBudget>,
-    /// Whether the whole body was read. The flag outlives the body.
+    /// Whether the whole body was read. The flag is shared, so that it can be checked after the body is dropped.
     is_read: Arc<AtomicBool>,
 }
 
@@ -169,7 +170,7 @@ impl LimitedBody {
         }
     }
 
-    /// Returns the body of a request that is not gRPC.
+    /// Applies the limits to the body of a non-gRPC request.
     pub(super) fn new_non_grpc(inner: Body, memory: Arc<MemoryBudget>) -> Self {
         Self { framing: None, ..Self::new(inner, true, memory) }
     }
@@ -196,7 +197,7 @@ impl LimitedBody {
         }
     }
 
-    /// Returns an error once the message is dropped or late.
+    /// Returns an error once the message has been dropped to free memory, or has missed its deadline.
     fn poll_limits(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         if let Some(part) = &self.part {
             part.dropped.reader.register(cx.waker());

@@ -1,7 +1,7 @@
-//! Connections of the client port, after their TLS handshake. Their number is limited, and silent ones are closed.
+//! Manages connections to the client port after their TLS handshake. Limits their number, and closes connections that send nothing.
 //!
-//! At the limit, a new connection replaces an idle one. So a flood locks no client out, and probes are answered. The clients of
-//! this project reconnect when needed.
+//! At the limit, a new connection replaces an idle connection. A flood of connections therefore cannot lock out clients or health probes.
+//! This project's clients reconnect when needed.
 
 use crate::auth::origin::Connection;
 use crate::shared::SharedNodeState;
@@ -23,13 +23,14 @@ use tokio::time::{Sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-/// Timeout for the first bytes. It limits how long silent connections stay.
+/// A new connection is closed if it does not send its first bytes within this time.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of bytes that distinguishes HTTP/2 from HTTP/1. After them, the protocols have their own timeouts.
+/// Number of initial bytes needed to tell HTTP/2 from HTTP/1. Once these bytes have arrived, the protocol's own timeouts apply.
 const PROTOCOL_PREFACE_BYTES: usize = 24;
-/// Interval between searches for an idle connection while all are busy.
+/// How often to look for an idle connection to close, while the connection limit is reached and all connections are busy.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Writes from this size on are worth a system call of their own: some tens of replies.
+/// A write of at least this size is sent at once, without waiting for more replies. Such a write holds a few dozen replies, which is enough
+/// to justify a system call.
 const UNCOALESCED_WRITE_BYTES_MIN: usize = 4096;
 
 /// The open connections.
@@ -46,7 +47,8 @@ impl OpenConnections {
         ConnectionRegistration { open: self.clone(), number }
     }
 
-    /// Closes an idle connection: the oldest one of the address with the most connections.
+    /// Closes one idle connection. Prefers the IP address with the most connections, and picks the oldest idle connection from that
+    /// address.
     fn close_idle(&self) {
         let mut open = self.connections.lock();
         let mut of_address: HashMap<IpAddr, usize> = HashMap::new();
@@ -90,7 +92,8 @@ impl Acceptor {
         Self { listener, permits, open: Arc::default(), shared }
     }
 
-    /// Returns accepted connections. While all are busy, new ones wait for a short time.
+    /// Returns a stream of accepted connections. If the connection limit is reached and no connection is idle, a new connection waits
+    /// briefly.
     pub(super) fn accept(self) -> impl Stream<Item = io::Result<ClientStream>> {
         futures::stream::unfold(self, |mut incoming| async move {
             let guarded = incoming.accept_next_connection().await?;
@@ -135,23 +138,24 @@ struct FirstBytesTimer {
     timeout: Pin<Box<Sleep>>,
 }
 
-/// Lets the replies to other calls join a write.
+/// Briefly delays a write, so that replies to several calls are sent together.
 ///
-/// The replies to the commands of one log entry are ready together. But the runtime runs a task that was just woken before all others, so
-/// the connection would write each reply alone, and each write is a system call, a packet and a wake-up of the client.
+/// All commands in a log entry get their replies at the same moment. But tokio runs the most recently woken task first, so without this
+/// delay the connection would write each reply separately. Every write costs a system call, a packet and a wake-up of the client.
 #[derive(Default)]
 struct WriteCoalescer {
     has_waited: bool,
 }
 
 impl WriteCoalescer {
-    /// Completes when it is time to write `bytes`. If the connection `is_shared` by several calls, all tasks that are ready run before.
+    /// Completes when the write may proceed. If the write is small and several calls share the connection (`is_shared`), yields once so
+    /// that other ready tasks can run first.
     fn poll(&mut self, cx: &mut Context<'_>, is_shared: bool, bytes: usize) -> Poll<()> {
         if self.has_waited || !is_shared || bytes >= UNCOALESCED_WRITE_BYTES_MIN {
             return Poll::Ready(());
         }
         self.has_waited = true;
-        // The first poll arranges for this task to be woken, which is all that is needed.
+        // Polling `yield_now` once is enough, because the first poll already schedules the wake-up of this task.
         pin!(tokio::task::yield_now()).poll(cx)
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn unknown_path(request: Request) -> Response {
     (StatusCode::NOT_FOUND, text).into_response()
 }
 
-/// Always alive, even without a quorum: restarting this node would not bring its peers back.
+/// Always reports the node as alive, even without a quorum, because restarting this node would not bring its peers back.
 async fn handle_livez() -> &'static str {
     "alive\n"
 }
@@ -49,19 +49,20 @@ async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
     api.keys.issuer().certificates()
 }
 
-/// Returns the responses to clients without TLS.
+/// Returns the handler for clients that connect without TLS.
 pub(crate) fn plaintext_responder(shared: &Arc<SharedNodeState>) -> PlaintextHandler {
     let (issuer, shared) = (shared.keys.issuer(), shared.clone());
     PlaintextHandler::new(&issuer, move || readiness(&shared))
 }
 
-/// Ready if the node can answer calls and others reach it: it belongs to a cluster, knows a leader, has caught up, and the members have
-/// its current addresses. Otherwise a rolling restart could stop the next node too early. An error says what is missing.
+/// Checks whether the node is ready. It must belong to a cluster, know a leader and have caught up with the log, and the other members must
+/// know its current addresses. With a weaker check, a rolling restart could stop the next node too early. The error says which condition is
+/// not met.
 fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     if let BootstrapState::Waiting { waiting } = &*shared.replica.watch_bootstrap_state().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
-    // A restarted node remembers its last leader, which may refuse it by now.
+    // Ignore a leader that rejects this node. A restarted node remembers its last leader, even if that leader no longer accepts it.
     let leader = shared.role().leader;
     match leader.filter(|leader| !shared.is_refused_by(leader.node)) {
         Some(_) if !shared.replica.is_own_address_published() => {
@@ -84,7 +85,7 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     }
 }
 
-/// Whether this node votes, and no earlier node of its pod does.
+/// Whether this node is its pod's only voter. A node that ran earlier in the same pod may still be listed as a voter.
 fn is_sole_voter_of_pod(shared: &SharedNodeState) -> bool {
     let members = shared.replica.members().into_iter();
     let voters = members.filter(|member| member.voter && member.name == shared.config.name);

@@ -1,8 +1,8 @@
 //! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP. All of it uses TLS; only health checks
-//! and the cluster's certificate are also served without.
+//! and the cluster's certificate are also served without TLS.
 //!
-//! One port serves the HTTP API and the dashboard too, so operators open and secure only one. This layer limits connections and request
-//! bodies before a caller is known. Tokens are checked in `auth`, and calls are handled in `api`.
+//! The same port also serves the HTTP API and the dashboard, so operators have only one port to open and secure. This layer limits
+//! connections and request bodies before a caller is known. Tokens are checked in `auth`, and calls are handled in `api`.
 
 mod body_limits;
 mod connections;
@@ -35,7 +35,7 @@ use tower::{ServiceExt, service_fn};
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Maximum number of calls in progress per connection.
 const STREAMS_MAX: u32 = 1024;
-/// A dead connection is closed after the interval plus the timeout.
+/// Interval between HTTP/2 keepalive pings. A dead connection is closed after this interval plus `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a call's metadata.
@@ -51,7 +51,7 @@ struct ClientPort {
 }
 
 impl ClientPort {
-    /// Applies the checks of every request, and answers it.
+    /// Runs the checks that apply to every request, then passes the request to its handler.
     async fn handle(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Infallible> {
         let connection = request.extensions().get::<Arc<Connection>>().cloned();
         let in_progress = connection.map(RequestGuard::new);
@@ -69,8 +69,9 @@ impl ClientPort {
             (None, None) => self.web.clone().oneshot(Request::from_parts(parts, body)).await?.map(Body::new),
         };
         if version < Version::HTTP_2 && !is_read.load(Ordering::Acquire) {
-            // The server closes such a connection, because the rest of the body is in the way of the next request. Without this header, the
-            // client may send that request nevertheless, and it fails.
+            // Tell the client that the connection will close. The server closes an HTTP/1 connection if the body was not fully read,
+            // because the unread bytes block the next request. Without this header, the client might send another request, which would
+            // fail.
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response.map(|body| {
@@ -91,7 +92,7 @@ pub(crate) async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     let shared = api.shared.clone();
     let grpc = GrpcServices::new(&api, AuthMode::WithToken);
-    // The pages and the HTTP API have no authenticator of their own: their calls pass the one of gRPC.
+    // The dashboard and the HTTP API need no authenticator of their own, because their calls go through the gRPC authenticator.
     let node: Arc<dyn Backend> = Arc::new(web::WebBackend {
         sign_on: sign_on::SignOnService::new(api.clone(), grpc.clone()),
         api: api.clone(),
@@ -100,7 +101,7 @@ pub(crate) async fn serve(
     let web = auth::require_authentication(&api.auth, health::router(api.clone()))
         .merge(sched_web::routes(&node))
         .fallback(health::unknown_path)
-        // Prepares the routes once. Otherwise each request would.
+        // `with_state` prepares the routes once. Without it, they would be prepared again for every request.
         .with_state(());
     let port = Arc::new(ClientPort {
         names: AllowedHosts::new(&shared.config),
@@ -108,7 +109,7 @@ pub(crate) async fn serve(
         grpc,
         web,
     });
-    // Boxed at once, because the server moves the future several times.
+    // Box the future right away, because the server moves it several times and a box is cheap to move.
     let service = service_fn(move |request| Box::pin(port.clone().handle(request)));
     let incoming = Acceptor::new(listener, shared.clone());
     Server::builder()

@@ -1,7 +1,7 @@
-//! The two steps of a sign-on: to the provider, and back from it.
+//! Single sign-on in two steps: redirecting the browser to the identity provider, and handling the browser's return.
 //!
-//! Between them, the browser holds all state in a ticket that is sealed with the cluster key. So any node can take the second step. That
-//! node checks the ID token, and asks the leader for a token; `apply` evaluates the rules.
+//! Between the steps, the browser holds all state in a ticket that is encrypted with the cluster key, so any node can handle the second
+//! step. That node verifies the provider's ID token, and asks the leader to create a cluster token. `apply` evaluates the sign-on rules.
 
 use crate::api::{ApiContext, GrpcServices};
 use crate::auth::internal_request;
@@ -31,16 +31,16 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use zeroize::Zeroizing;
 
-/// Limits sign-on steps, because each lets an anonymous caller cause requests to the provider. It is high, because all people behind a
-/// proxy share one address.
+/// Rate limit for sign-on steps, because each step lets an anonymous caller trigger requests to the identity provider. The limit is high,
+/// because all users behind a proxy share one IP address.
 const STEPS_PER_SECOND_AND_ADDRESS_MAX: u32 = 50;
 const STEPS_AT_ONCE_MAX: usize = 256;
 /// How long to wait for a leader. An authorization code works only once, so the node waits for an election instead of failing.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Lifetime of the request key, which covers all tries.
+/// Lifetime of the request key. It is long enough for all retries of the call that creates the token.
 const REQUEST_LIFETIME_MS: i64 = 60_000;
-/// Leaves room for the provider in the name of a token.
+/// Maximum length of a person's name. The limit leaves room for the provider's name, since a token's name contains both.
 const PERSON_NAME_BYTES_MAX: usize = 200;
 
 pub(super) struct SignOnService {
@@ -132,7 +132,7 @@ impl SignOnService {
         Self { api, grpc, rates: Mutex::default(), steps: Semaphore::new(STEPS_AT_ONCE_MAX) }
     }
 
-    /// Counts a step, and returns its provider.
+    /// Applies the rate and concurrency limits to a sign-on step. Returns a concurrency permit and the provider called `name`.
     fn admit(&self, request: &Parts, name: &str) -> Result<(SemaphorePermit<'_>, Provider), Status> {
         let address = request.extensions.get::<Arc<Connection>>().and_then(|connection| connection.address());
         let sender = address.map_or(0, |address| hash::stable_hash(address.to_string().as_bytes()));
@@ -176,7 +176,8 @@ impl SignOnService {
         })
     }
 
-    /// Repeats the call under one request key until its outcome is known. The caller limits the time.
+    /// Asks the leader to create the token, and retries with the same request key until the outcome is known. The caller must apply a
+    /// timeout.
     async fn create_token(&self, mut call: SignOnRequest) -> Result<u64, Status> {
         let key = request_key::Key::Client(ClientKey {
             expires_at_unix_ms: self.api.clock.now().plus_millis(REQUEST_LIFETIME_MS).as_millis(),
@@ -196,7 +197,8 @@ impl SignOnService {
     }
 }
 
-/// Returns the id under which a provider's tickets are encrypted. No real secret has this version.
+/// Returns the secret id that is used to encrypt an identity provider's sign-on tickets. Its version is `u64::MAX`, so it cannot collide
+/// with the id of a real secret.
 fn ticket_place(provider: &str) -> SecretId<'_> {
     SecretId::of_provider(provider, u64::MAX)
 }
@@ -205,7 +207,8 @@ fn refusal(problem: String) -> Status {
     status::failure(FailureKind::Unauthenticated, problem)
 }
 
-/// Returns the name of a person for lists and the audit log: a verified address, or else the subject. People can choose their other claims.
+/// Returns the name to show for a person in lists and the audit log: a verified email address, or else the ID token's subject. Other claims
+/// are not used, because people can set those themselves.
 fn display_name(identity: &Identity) -> String {
     let is_fit = |text: &&String| {
         is_valid_name(text) && text.len() <= PERSON_NAME_BYTES_MAX && text.chars().all(is_safe_to_display)

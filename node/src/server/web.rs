@@ -1,4 +1,4 @@
-//! This node as the HTTP API and the dashboard see it.
+//! Implements `Backend`, the trait through which the HTTP API and the dashboard access this node.
 
 use super::sign_on::SignOnService;
 use crate::api::{ApiContext, GrpcServices};

@@ -1,7 +1,7 @@
-//! Cached connections to the client ports of other nodes. Names are resolved at each dial.
+//! Cached connections to the client ports of other nodes. Host names are resolved on every connection attempt.
 //!
-//! Forwarded calls share one connection per node, which saves a TLS handshake for each. Polls and streams of workers get other connections,
-//! because they stay open for long. Raft has its own connections, to the peer ports.
+//! Forwarded calls share one connection per node, which saves a TLS handshake per call. Workers' long polls and streams use separate
+//! connections, because these calls stay open for a long time. Raft has its own connections, to the peer ports.
 
 use crate::keys::Keys;
 use parking_lot::Mutex;
@@ -12,12 +12,12 @@ use std::time::Duration;
 use tonic::Status;
 use tower::ServiceExt;
 
-/// Maximum number of cached connections, more than those to all members and those for polls.
+/// Maximum number of cached connections. There is room for a connection to every member, plus the connections for workers' polls.
 const CACHED_CHANNELS_MAX: usize = 32;
-/// Connections to the leader for the polls of workers. Each carries about a thousand calls at once.
+/// Number of connections used to forward workers' long polls to the leader. Each connection carries about a thousand concurrent calls.
 const POLL_CHANNELS: usize = 8;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
-/// A dead connection is detected after the interval plus the timeout.
+/// Interval between HTTP/2 keepalive pings. A dead connection is detected after this interval plus `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 window, large enough for a batch or a page of tasks.
@@ -29,7 +29,8 @@ type ConnectFn = Box<dyn Fn(&str) -> Option<Channel> + Send + Sync>;
 /// Cached connections.
 pub(crate) struct Channels {
     connect: ConnectFn,
-    /// By address and number. The connection for most calls has the number 0.
+    /// The cached connections, each with its address and an index. Index 0 is for ordinary calls, and higher indexes are for workers'
+    /// polls.
     kept: Mutex<VecDeque<(String, usize, Channel)>>,
     polls: AtomicUsize,
 }
@@ -45,7 +46,8 @@ impl Channels {
         self.get_numbered(address, 0)
     }
 
-    /// Returns a connection for a poll. Polls wait, and would use up the streams of the connection for other calls.
+    /// Returns a connection for a worker's long poll. Polls use separate connections, because waiting polls would use up the HTTP/2 streams
+    /// that ordinary calls need.
     pub(crate) fn get_for_poll(&self, address: &str) -> Option<Channel> {
         self.get_numbered(address, 1 + self.polls.fetch_add(1, Ordering::Relaxed) % POLL_CHANNELS)
     }
@@ -63,7 +65,7 @@ impl Channels {
         Some(channel)
     }
 
-    /// Returns a connection that nobody else uses. It ends with its last call.
+    /// Returns a new connection that is not cached or shared. The connection closes when its last call ends.
     pub(crate) fn connect_dedicated(&self, address: &str) -> Option<Channel> {
         (self.connect)(address)
     }

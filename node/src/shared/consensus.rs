@@ -1,6 +1,7 @@
-//! The thread of consensus: the log, the peer port, the proposer and small batches of `apply` run here, and nothing else does.
+//! The consensus thread. It runs only the Raft log, the peer port, the proposer, and `apply` for small batches.
 //!
-//! No request of a client or worker can delay a heartbeat, however long it computes. The system also favours a thread that mostly sleeps.
+//! Because consensus has its own thread, even an expensive request from a client or worker cannot delay a heartbeat. The operating system's
+//! scheduler also favours a thread that mostly sleeps.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
@@ -10,15 +11,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// A step that uses this much processor time counts as a stall. A stall is a bug: in an optimised build, steps need less than a tenth of
-/// this.
+/// A step (one poll of an async task) that uses this much CPU time counts as a stall. A stall is a bug, because in an optimised build a
+/// step needs less than a tenth of this time.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
-/// Precision of the measurement. The processor time of a thread costs a system call, so it is read at most this often.
+/// Precision with which steps are timed. Reading a thread's CPU time costs a system call, so it is read at most this often.
 const MEASUREMENT_PRECISION: Duration = Duration::from_millis(1);
 /// How many tasks the runtime polls before it checks sockets and timers again.
 const TASK_POLLS_BETWEEN_IO_CHECKS: u32 = 16;
 
-/// How long single steps have kept the thread. Only processor time counts, so the figures do not depend on the load of the machine.
+/// Measures how long each step (one poll of an async task) occupies the consensus thread. Only CPU time counts, so the figures do not
+/// depend on the machine's load.
 #[derive(Default)]
 pub(crate) struct StallMonitor {
     is_measuring: AtomicBool,
@@ -27,9 +29,9 @@ pub(crate) struct StallMonitor {
 }
 
 thread_local! {
-    /// When the current step began.
+    /// Start time of the current step.
     static CURRENT_STEP_START: Cell<Option<Instant>> = const { Cell::new(None) };
-    /// When the processor time was last read, and its value.
+    /// The latest reading of the thread's CPU time: the instant it was taken, and the value read.
     static LAST_CPU_TIME_READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
 }
 
@@ -43,7 +45,7 @@ impl StallMonitor {
         Duration::from_nanos(self.longest_ns.load(Ordering::Relaxed))
     }
 
-    /// Returns the number of stalls.
+    /// Returns how many times the consensus thread has stalled.
     pub(crate) fn stalls(&self) -> u64 {
         self.stalls.load(Ordering::Relaxed)
     }
@@ -72,7 +74,7 @@ impl StallMonitor {
     }
 }
 
-/// The thread. It ends when this is dropped.
+/// Owns the consensus thread. Dropping this value stops the thread.
 pub(crate) struct ConsensusThread {
     /// The runtime, in an `Option` so that `drop` can take it.
     runtime: Option<Runtime>,
@@ -96,17 +98,17 @@ impl ConsensusThread {
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime), holds })
     }
 
-    /// Begins to measure steps. Until the replica has started, no peer can wait for this thread.
+    /// Turns on stall detection. It is off while the replica starts, because no peer can be waiting for this thread yet.
     pub(crate) async fn start_measuring(&self) {
         let holds = self.holds.clone();
-        // Set the flag on the consensus thread, so that the long start-up step has ended by then. This fails only while the runtime shuts
-        // down.
+        // Let the consensus thread set the flag itself, so that measuring begins only after that thread's long start-up step. Ignore the
+        // error, which occurs only while the runtime shuts down.
         let _ = self.handle.spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) }).await;
     }
 }
 
 impl Drop for ConsensusThread {
-    /// Does not wait, because the owner runs on another runtime.
+    /// Shuts the runtime down without waiting, because the caller runs on another async runtime and must not block.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();

@@ -1,9 +1,9 @@
 //! Monitors the free disk space of the data folder.
 //!
-//! A node with a full disk cannot write its log and stops. Disks of the same size that hold the same log fill up together, so without an
-//! earlier limit the whole cluster would stop at once, and could not even delete anything. So each node watches its own disk and reports
-//! when free space is below a reserve. While too few voters have space, the leader rejects new work ([`crate::leader`]). Commands that end,
-//! move or delete something still work, using the reserve.
+//! A node with a full disk cannot write its log and stops. Disks of the same size that hold the same log fill up together, so without a
+//! safeguard the whole cluster would stop at once, and could not even delete anything. So each node watches its own disk and reports when
+//! free space is below a reserve. While too few voters have space, the leader rejects new work ([`crate::leader`]). Commands that end, move
+//! or delete something still work, using the reserve.
 
 use crate::offload::offload;
 use std::path::{Path, PathBuf};
@@ -11,27 +11,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Interval between checks. At 200 MiB/s, faster than a log is written, one second uses less than half of the default reserve.
+/// Interval between checks of the free disk space. The log grows by less than 200 MiB/s. Even at that rate, the writes between two checks
+/// use less than half of the default disk reserve.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The disk counts as low until the reserve plus this share (an eighth) of it is free, so that the state does not flap.
+/// Once the disk is low on space, it stays marked as low until the free space exceeds the reserve by an eighth. This keeps the state from
+/// flapping.
 const HYSTERESIS_DIVISOR: u64 = 8;
 
 /// Latest state of the data folder's disk.
 #[derive(Debug)]
 pub(crate) struct Disk {
     reserve_bytes: u64,
-    /// [`u64::MAX`] before the first check, or if the system does not report it.
+    /// Free space in bytes. It is [`u64::MAX`] before the first check, or if the system does not report free space.
     free_bytes: AtomicU64,
     low: AtomicBool,
 }
 
 impl Disk {
-    /// Returns a disk with unknown free space. With a reserve of 0 it is never low.
+    /// Creates the state for a disk whose free space is not known yet. If `reserve_bytes` is 0, the disk never counts as low on space.
     pub(crate) fn new(reserve_bytes: u64) -> Self {
         Self { reserve_bytes, free_bytes: AtomicU64::new(u64::MAX), low: AtomicBool::new(false) }
     }
 
-    /// Whether less than the reserve is free.
+    /// Whether the free disk space has fallen below the reserve.
     pub(crate) fn is_low(&self) -> bool {
         self.low.load(Ordering::Relaxed)
     }
@@ -41,12 +43,13 @@ impl Disk {
         Some(self.free_bytes.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
     }
 
-    /// Returns the reserve.
+    /// Returns the amount of free space below which the disk counts as low on space, in bytes.
     pub(crate) fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes
     }
 
-    /// Stores the free space. If the disk's state has changed, returns whether it is low now.
+    /// Stores the free space. Returns `Some(true)` if the disk has just become low on space, `Some(false)` if it has just recovered, and
+    /// otherwise `None`.
     fn record_free_bytes(&self, free_bytes: u64) -> Option<bool> {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         let before = self.is_low();
@@ -61,7 +64,7 @@ impl Disk {
     }
 }
 
-/// Returns the free space of the disk with this folder, as available to an unprivileged user.
+/// Returns how many bytes an unprivileged user can still write to the disk that holds `folder`.
 pub(crate) fn free_bytes(folder: &Path) -> std::io::Result<u64> {
     let stat = rustix::fs::statvfs(folder)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))

@@ -1,7 +1,8 @@
-//! The newest changes of tasks and runs, for watchers.
+//! Buffers recent changes to tasks and runs as events for watchers.
 //!
-//! An event is named by its position in the log, which is the same on each node. So a watcher can continue on any node where it stopped on
-//! another one. Each node keeps the newest events in memory. It starts with none after a restart, and after it has received a snapshot.
+//! An event is identified by its position in the log, which is the same on every node. A watcher can therefore switch to another node and
+//! resume where it stopped. Each node keeps the newest events in memory. The buffer is empty after a restart, and after the node has
+//! received a snapshot.
 
 use parking_lot::Mutex;
 use sched_core::LeaderHint;
@@ -12,7 +13,8 @@ use std::num::ParseIntError;
 use std::str::FromStr;
 use tokio::sync::watch;
 
-/// Events kept, some megabytes in total. A watcher that is further behind must list again.
+/// Maximum number of buffered events, which take a few megabytes in total. A watcher that falls further behind must list the current state
+/// again.
 const EVENTS_MAX: usize = 100_000;
 
 /// The position of an event: the index of its log entry, and its number within the entry.
@@ -23,14 +25,14 @@ pub(crate) struct EventId {
 }
 
 impl EventId {
-    /// Returns the position behind all events of an entry.
+    /// Returns the position just after the last event of a log entry.
     fn after_log_entry(index: u64) -> Self {
         let number = u32::MAX;
         Self { index, number }
     }
 }
 
-/// `17.3`, or `17` for the end of the entry.
+/// Formats event 3 of log entry 17 as `17.3`, and the position at the end of that entry as `17`.
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.number {
@@ -58,7 +60,8 @@ impl FromStr for EventId {
 pub(crate) enum Change {
     Task(TaskId),
     Run(RunId),
-    /// Occurrences got no run. The line of the ledger says which.
+    /// No run was created for some of a task's scheduled occurrences. `line` identifies the line in the task's ledger that records these
+    /// occurrences.
     Missed {
         task: TaskId,
         line: u64,
@@ -83,38 +86,39 @@ impl Change {
     }
 }
 
-/// The events of some entries, one after the other.
+/// The events from a range of consecutive log entries, in log order.
 struct EventBuffer {
     events: VecDeque<(EventId, Change)>,
-    /// Events after this position are complete.
+    /// The buffer contains every event after this position.
     complete_after: EventId,
-    /// The newest entry.
+    /// Index of the newest log entry that was added.
     last: u64,
 }
 
 /// The newest events of this node.
 pub(crate) struct Events {
     kept: Mutex<EventBuffer>,
-    /// The newest entry.
+    /// Publishes the index of the newest log entry that was added.
     newest: watch::Sender<u64>,
 }
 
 impl Events {
-    /// Returns the events after an entry that is applied already.
+    /// Creates an empty buffer that collects events from the log entries after index `applied`.
     pub(crate) fn new(applied: u64) -> Self {
         let kept =
             EventBuffer { events: VecDeque::new(), complete_after: EventId::after_log_entry(applied), last: applied };
         Self { kept: Mutex::new(kept), newest: watch::Sender::new(applied) }
     }
 
-    /// Adds the effects of whole entries. If some are missing, the gap shows when the next entry is added.
+    /// Adds the events from `batch`, which must contain the effects of whole log entries. If entries were skipped, the gap is detected when
+    /// the next entry is added.
     pub(crate) fn add(&self, batch: &[LeaderHint]) {
         let mut kept = self.kept.lock();
         let mut changes: Vec<Change> = Vec::new();
         for effect in batch {
             match (effect, Change::from_effect(effect)) {
                 (LeaderHint::Applied { index }, _) => kept.add(*index, &mut changes),
-                // One command can change a record several times.
+                // Skip consecutive duplicates, because one command can change a record several times.
                 (_, Some(change)) if changes.last() != Some(&change) => changes.push(change),
                 _ => {}
             }
@@ -124,8 +128,8 @@ impl Events {
         self.newest.send_replace(last);
     }
 
-    /// Returns the events after a position, at most `limit`, and the position up to which they are complete. `None` if some are no longer
-    /// known.
+    /// Returns up to `limit` events after `place`, and the position from which to continue reading. Returns `None` if the buffer no longer
+    /// has all events after `place`.
     pub(crate) fn read_after(&self, place: EventId, limit: usize) -> Option<(Vec<(EventId, Change)>, EventId)> {
         let kept = self.kept.lock();
         if place < kept.complete_after {
@@ -145,14 +149,14 @@ impl Events {
         EventId::after_log_entry(self.kept.lock().last)
     }
 
-    /// Returns a receiver that is notified after each entry.
+    /// Returns a receiver that is notified after each log entry.
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }
 
-    /// Waits until this node has applied the entry of a position.
+    /// Waits until this node has applied the log entry that contains `place`.
     pub(crate) async fn wait_until_applied(&self, place: EventId) {
-        // The sender lives as long as this value.
+        // The wait cannot fail, because `self` owns the sender.
         let _ = self.subscribe().wait_for(|newest| *newest >= place.index).await;
     }
 }
@@ -161,11 +165,12 @@ impl EventBuffer {
     fn add(&mut self, index: u64, changes: &mut Vec<Change>) {
         let changes = changes.drain(..);
         if index <= self.last {
-            // Applied before this node began to collect.
+            // Ignore this entry, because it was applied before this node began to collect events.
             return;
         }
         if index != self.last + 1 {
-            // A snapshot has replaced the entries between, or this node was too slow.
+            // Some log entries were skipped, so discard the buffered events and start over. Either a snapshot replaced those entries, or
+            // this node read their effects too slowly.
             self.events.clear();
             self.complete_after = EventId::after_log_entry(index - 1);
         }

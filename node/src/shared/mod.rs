@@ -1,7 +1,8 @@
 //! State shared by all parts of the node.
 //!
-//! The replica, the clock and the keys live as long as the node, and are the lowest layer: nothing here knows the API or the leader's
-//! duties. What lasts only for one term is in `leader`. A storage fault stops the process, because the other members still have sound data.
+//! The replica, the clock and the keys live as long as the node, and are the lowest layer: nothing here depends on the API or the leader's
+//! duties. State that lasts for only one leadership term is in `leader`. A storage fault stops the process, because the other members still
+//! have sound data.
 
 pub(crate) mod connection_pool;
 pub(crate) mod consensus;
@@ -38,8 +39,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// How long a call waits for a majority's clocks to be compared after an election (retried every 200 ms). Clients wait longer for a reply
-/// (1.5 s), so they get the reason.
+/// How long a call waits for a majority of nodes to confirm a newly elected leader's clock. The leader retries the clock comparison every
+/// 200 ms. Clients wait longer (1.5 s), so they receive an explanatory error instead of timing out.
 const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the leader's duties and the APIs.
@@ -49,7 +50,7 @@ pub(crate) struct SharedNodeState {
     pub(crate) clock: Arc<Clock>,
     pub(crate) zones: Arc<SystemZones>,
     pub(crate) counters: Counters,
-    /// Spans of runs, and of the attempts of this node's worker.
+    /// Exports tracing spans for runs, and for the attempts that this node's worker executes.
     pub(crate) tracer: Tracer,
     pub(crate) disk: Arc<Disk>,
     pub(crate) keys: Arc<Keys>,
@@ -57,11 +58,12 @@ pub(crate) struct SharedNodeState {
     pub(crate) channels: Channels,
     pub(crate) watchers: Arc<Watchers>,
     pub(crate) events: Arc<Events>,
-    /// Cancelled when the node begins to stop, so that waiting callers go to another node.
+    /// Cancelled when the node begins to stop, so that waiting callers switch to another node.
     pub(crate) stopping: CancellationToken,
-    /// Set once a leader has reached this node since its start, and it has caught up.
+    /// Set once this node has heard from a leader and caught up with the log, for the first time since startup.
     pub(crate) has_caught_up: AtomicBool,
-    /// The fault that keeps this node's own worker from taking runs, with advice. It stays until the node restarts.
+    /// The fault that keeps this node's own worker from taking runs, with advice for the operator. Once set, it is not cleared until the
+    /// node restarts.
     pub(crate) worker_fault: OnceLock<String>,
     /// The StatefulSet of this node, if it runs as a pod.
     pub(crate) stateful_set: OnceLock<Arc<crate::stateful_set::StatefulSet>>,
@@ -99,15 +101,16 @@ impl SharedNodeState {
 
     /// Proposes client commands.
     ///
-    /// Until a majority's clocks confirm leader time, the state's time stands still. That is harmless if the state's time is recent. After
-    /// a long standstill, request keys would seem to come from the future, so calls wait, and are then rejected with a temporary error.
+    /// The time in the replicated state does not advance until a majority of nodes confirm the leader's clock. This is harmless while that
+    /// time is recent. If it is far behind, request keys would seem to come from the future. In that case the call waits for the
+    /// confirmation, and is rejected with a temporary error if the wait times out.
     pub(crate) async fn propose(
         &self,
         origin: CommandOrigin,
         items: Vec<CommandWithOrigin>,
     ) -> Vec<Result<Reply, ProposeError>> {
         let mut confirmed = self.clock.watch_confirmed();
-        // Do not check for leadership here: a leader accepts proposals shortly before its duties start.
+        // Do not check for leadership here, because a new leader already accepts proposals shortly before its duties start.
         let held = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
         if held && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes)).await.is_err() {
             return vec![Err(ProposeError::Reject(unconfirmed_clock_error())); items.len()];
@@ -115,10 +118,11 @@ impl SharedNodeState {
         self.replica.propose(origin, items).await
     }
 
-    /// Returns confirmed leader time, for computing values that are stored, such as a first run time.
+    /// Returns the leader's time, once a majority of nodes have confirmed its clock. Use it to compute stored values, such as a first run
+    /// time.
     ///
     /// # Errors
-    /// A majority's clocks do not confirm leader time within the limit for a call, or another node leads now.
+    /// Fails if the clock is not confirmed within `CLOCK_CONFIRM_TIMEOUT`, or if another node has become the leader.
     pub(crate) async fn leader_time(&self) -> Result<Timestamp, Rejection> {
         let mut confirmed = self.clock.watch_confirmed();
         if *confirmed.borrow() {
@@ -148,7 +152,8 @@ impl SharedNodeState {
         Some(v1::WorkerFault { worker, reason })
     }
 
-    /// Returns the leader's client address. For this node it is the configured one, because the membership may still have an older address.
+    /// Returns the leader's client address. If this node is the leader, the address comes from its configuration, because the member list
+    /// may still have an older address.
     pub(crate) fn leader_address(&self) -> Option<String> {
         let leader = self.role().leader?;
         Some(if leader.node == self.replica.node() { self.config.advertise.clone() } else { leader.client_address })
@@ -167,15 +172,16 @@ impl SharedNodeState {
         elsewhere.then_some(leader.client_address)
     }
 
-    /// Whether a member refuses this node's messages. The remembered address of a leader may belong to another cluster by now.
+    /// Whether a member rejects this node's messages. This can happen if the address stored for a former leader now belongs to another
+    /// cluster.
     pub(crate) fn is_refused_by(&self, node: NodeId) -> bool {
         let members = self.replica.members();
         members.iter().any(|member| member.node == node && member.refuses.is_some())
     }
 }
 
-/// Whether leader time and the state's time differ too much for a call, in either direction. For example, a leader whose clock is years
-/// behind would resolve "in 2 s" to a time long past.
+/// Whether the leader's clock differs so much from the time in the replicated state that the leader cannot handle a call. For example, a
+/// leader whose clock is years behind would resolve "in 2 s" to a time long past.
 fn is_skew_too_large(leader: Timestamp, state: Timestamp) -> bool {
     let ahead_ms = leader.as_millis().saturating_sub(state.as_millis());
     ahead_ms.saturating_abs() > REQUEST_TTL_MS
@@ -189,7 +195,8 @@ fn cluster_id_hex(bootstrap: &BootstrapState) -> String {
     }
 }
 
-/// Stops the process, because this node's tables are damaged or unreadable. Its peers have all acknowledged data.
+/// Stops the process, because this node's tables are damaged or unreadable. No acknowledged write is lost, because the other nodes have
+/// copies.
 pub(crate) fn stop_on_fault(fault: &StorageFault) -> ! {
     tracing::error!(error = %fault, "state tables unusable");
     // Print it too, in case logging is off.
@@ -201,7 +208,7 @@ pub(crate) fn stop_on_fault(fault: &StorageFault) -> ! {
     std::process::exit(sched_raft::FATAL_EXIT_CODE)
 }
 
-/// Returns the value, or stops the process on a fault.
+/// Unwraps a result, or stops the process if the result is a storage fault.
 pub(crate) trait StopOnFault<T> {
     /// See [`stop_on_fault`].
     fn or_stop(self) -> T;

@@ -1,22 +1,24 @@
-//! Shares of the pools that namespaces have in common: slots, outgoing requests, waiting calls.
+//! Fair sharing of the resource pools that all namespaces use: worker slots, outgoing requests and waiting calls.
 //!
-//! [`Shares`] counts the permits of each key. Two rules use the counts:
+//! [`Shares`] counts how many permits each key (such as a namespace) holds. Two rules use these counts:
 //!
-//! - **Fewest first.** The next permit goes to the key that has fewest, and among equals to the one whose last turn is longest ago.
-//! - **Room for others.** A key gets a permit only while it has fewer than are free. Alone it gets half of the pool, a second one half of
-//!   the rest, and so on. Slots are exempt: they are too valuable to stay idle.
+//! - **Fewest first.** The key with the fewest permits is served next. In a tie, the key that was served least recently wins.
+//! - **Room for others.** A key gets a permit only if the pool's free permits outnumber the permits that the key already holds. A single
+//!   key can thus take half of the pool, a second key half of the rest, and so on. Worker slots are exempt, because they are too valuable
+//!   to stay idle.
 //!
-//! The counts are in memory, so a new leader begins them anew.
+//! The counts are kept in memory, so a new leader starts counting afresh.
 
 use parking_lot::Mutex;
 use sched_core::hash::identity_hash;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Number of keys without permits whose last turn is remembered. It equals the number of namespaces that can have rules.
+/// Number of idle keys (keys that hold no permit) for which the pool remembers when they were last served. It equals the maximum number of
+/// namespaces with their own rules.
 const IDLE_KEYS_MAX: usize = sched_core::limits::NAMESPACES_MAX as usize;
 
-/// A namespace, a token or a receiver, as a hash.
+/// Hash that identifies who holds a permit: a namespace, a token or a receiver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct QuotaKey(pub(crate) u64);
 
@@ -26,18 +28,20 @@ impl QuotaKey {
     }
 }
 
-/// The number of permits of a key, and when it last got one. The key with the lowest standing is served first.
+/// The rank of a `QuotaKey`: the number of permits that the key holds, then a sequence number that tells when it last got a permit. The key
+/// with the lowest rank is served first.
 pub(crate) type Standing = (usize, u64);
 
-/// A permit in a pool. It counts for its key and for the pool until it is dropped.
+/// A permit taken from a pool. Until it is dropped, it counts towards both its quota key's total and the pool's total.
 pub(crate) struct Permit {
     _counts: [Arc<()>; 2],
 }
 
-/// The permits in use of one pool.
+/// Counts the permits that are currently taken from one pool.
 #[derive(Default)]
 pub(crate) struct Shares {
-    /// For each key, a reference count of its permits, and the turn at which it last got one.
+    /// Two values for each key: an `Arc` that is cloned once for each of the key's permits, and a sequence number that tells when the key
+    /// last got a permit.
     keys: HashMap<QuotaKey, (Arc<()>, u64)>,
     all: Arc<()>,
     turns: u64,
@@ -64,7 +68,8 @@ impl Shares {
         self.standing(key).0
     }
 
-    /// Whether a key has fewer permits than are free. The pool has twice the `share` that a key gets when it is alone.
+    /// Whether `key` may take another permit. It may if the pool has more free permits than `key` already holds. The pool's size is
+    /// `2 * share`, so a key without competitors can take `share` permits.
     pub(crate) fn has_room_for(&self, key: QuotaKey, share: usize) -> bool {
         self.held_by(key) + self.total() < share.saturating_mul(2)
     }
@@ -74,14 +79,14 @@ impl Shares {
     }
 }
 
-/// A pool for calls, which are rejected beyond their share.
+/// A pool of permits for calls. Each call counts against a `QuotaKey`, and is rejected if that key has used up its share of the pool.
 pub(crate) struct Pool {
     share: usize,
     shares: Mutex<Shares>,
 }
 
 impl Pool {
-    /// Returns a pool in which a key that is alone gets `share` permits.
+    /// Creates a pool. `share` is the number of permits that one quota key can take when it has the pool to itself.
     pub(crate) fn new(share: usize) -> Self {
         let shares = Mutex::default();
         Self { share, shares }

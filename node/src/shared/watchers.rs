@@ -1,6 +1,7 @@
-//! Watchers of tasks, runs and access records. Every node has them; the effects of applied commands wake them, without polling.
+//! Wakes callers that watch tasks, runs or access records. This works on every node and without polling, because the effects of applied
+//! commands trigger the wake-ups.
 //!
-//! A wake-up carries no data: the watcher reads the tables again. So after missed effects it is enough to wake everyone.
+//! A wake-up carries no data, and the watcher reads the tables again. If effects were missed, it is therefore enough to wake all watchers.
 
 use parking_lot::Mutex;
 use sched_core::LeaderHint;
@@ -13,7 +14,7 @@ use tokio::sync::{Notify, watch};
 #[derive(Default)]
 pub(crate) struct Watchers {
     by_task: Mutex<HashMap<TaskId, (Arc<Notify>, usize)>>,
-    /// Counts the changes of access records.
+    /// A counter that increases whenever an access record changes.
     access: watch::Sender<u64>,
 }
 
@@ -72,8 +73,8 @@ pub(crate) struct TaskWatcher {
 }
 
 impl TaskWatcher {
-    /// Returns a future that completes at the next change. It notices changes only after its first `enable`: call that, check the state,
-    /// then await it.
+    /// Returns a future that completes at the next change. To miss no change, first call `enable` on the future, then check the state, and
+    /// then await the future.
     pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.notify.notified()
     }

@@ -1,6 +1,6 @@
-//! The API of Kubernetes, as far as a pod of a StatefulSet needs it: the number of pods, and the Secret with the cluster key.
+//! The Kubernetes API calls that a StatefulSet pod needs: reading the number of pods, and accessing the Secret that holds the cluster key.
 //!
-//! It uses the worker's client, and makes each request once. Retries and decisions are in `stateful_set`.
+//! This module reuses the worker's Kubernetes client, and tries each request only once. `stateful_set` retries and acts on the results.
 
 use data_encoding::BASE64;
 use http::Method;
@@ -10,25 +10,25 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Name of the key's entry in the Secret.
+/// Name of the entry that holds the cluster key in the Kubernetes Secret.
 const SECRET_ENTRY_NAME: &str = "cluster.key";
-/// Timeout of a request. A pod that stops has time for several.
+/// Timeout for one API request. It is short enough for a terminating pod to make several requests.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The namespace of this pod. Errors are messages for the log.
+/// Client for the Kubernetes API, limited to this pod's namespace. Its methods return errors as strings for the log.
 pub(crate) struct Api(KubernetesApi);
 
 impl Api {
-    /// Connects with the service account of this pod, at the first request.
+    /// Creates a client that uses this pod's service account. The client connects on its first request.
     pub(crate) fn in_cluster() -> Result<Self, String> {
         KubernetesApi::in_cluster().map(Self)
     }
 
-    /// Returns how many pods a StatefulSet is to have.
+    /// Returns the desired number of pods of a StatefulSet.
     pub(crate) async fn replicas(&self, set: &str) -> Result<u64, String> {
         let path = format!("/apis/apps/v1/namespaces/{}/statefulsets/{set}/scale", self.0.namespace());
         let scale = self.call(Method::GET, path, String::new()).await.map_err(KubernetesError::describe)?;
-        // Kubernetes leaves out a zero.
+        // Kubernetes omits the field if its value is zero.
         Ok(scale["spec"]["replicas"].as_u64().unwrap_or(0))
     }
 

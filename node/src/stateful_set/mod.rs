@@ -1,8 +1,9 @@
 //! A node that is a pod of a StatefulSet. The set decides who the members are: the pods `SET-0` to `SET-N`.
 //!
-//! - A pod without data asks all pods of the set. It joins their cluster if they have one, and otherwise bootstraps one with them.
+//! - A pod without data asks all pods of the set. If they already have a cluster, it joins that cluster. Otherwise it bootstraps a new
+//!   cluster with them.
 //! - The leader promotes and removes members until they match the set (`leader/membership.rs`).
-//! - A pod that the set no longer has waits for its removal before it stops, so that it is not missed for a quorum.
+//! - After a scale-down, a surplus pod stops only once the cluster has removed it, so that the quorum no longer depends on it.
 //! - A removed node discards its data. If its pod comes back with the same volume, it joins as a new node.
 //!
 //! A pod with data starts and works without the API of Kubernetes.
@@ -22,7 +23,8 @@ use tokio::time::{sleep, timeout};
 
 /// Pause before the API is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time that a pod waits for its removal. The grace period of the chart includes it.
+/// How long a pod waits to be removed from the cluster after its StatefulSet was scaled down. The Helm chart's termination grace period
+/// allows for this time.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The StatefulSet of this pod.
@@ -34,10 +36,10 @@ pub(crate) struct StatefulSet {
 }
 
 impl StatefulSet {
-    /// Returns the set of a node, if it has one.
+    /// Returns the StatefulSet that this node belongs to, if any.
     ///
     /// # Errors
-    /// The node has no service account.
+    /// Fails if the pod has no service account.
     pub(crate) fn from_config(config: &Config) -> Result<Option<Arc<Self>>, String> {
         let Some(ordinal) = ordinal(&config.stateful_set, &config.name).filter(|_| !config.stateful_set.is_empty())
         else {
@@ -47,12 +49,13 @@ impl StatefulSet {
         Ok(Some(Arc::new(Self { name, ordinal, api })))
     }
 
-    /// Returns how many pods the set is to have.
+    /// Returns the desired number of pods.
     pub(crate) async fn replicas(&self) -> Result<u64, String> {
         self.api.replicas(&self.name).await
     }
 
-    /// Returns the peer addresses through which this node enters the cluster. A new node waits until it is among the pods of the set.
+    /// Returns the peer addresses through which this node enters the cluster. For a new node, first waits until the StatefulSet's replica
+    /// count includes this pod.
     pub(crate) async fn peers(&self, config: &Config, is_new: bool) -> Vec<String> {
         let read = || async {
             match self.replicas().await? {
@@ -60,7 +63,8 @@ impl StatefulSet {
                 replicas => Err(format!("the set has only {replicas}")),
             }
         };
-        // A node that was stopped while it joined needs only one member that answers.
+        // Only a new node needs the exact number of pods. Any other node tries all possible pods, because one reachable member is enough to
+        // finish an interrupted join.
         let pods = if is_new { retry_until_ok("the number of pods", read).await } else { VOTERS_MAX as u64 };
         let name = |pod| format!("{}-{pod}", self.name);
         let address = |pod| config.peer_advertise.replacen(&config.name, &name(pod), 1);
@@ -71,7 +75,8 @@ impl StatefulSet {
         format!("{}-key", self.name)
     }
 
-    /// Waits for the cluster key. Only the first pod creates one, because it may have been restored with the key of a backup.
+    /// Waits until the cluster key is in the Kubernetes Secret. Only pod 0 may create the key, because that pod may have been restored from
+    /// a backup. All pods must then use the key from that backup.
     pub(crate) async fn wait_for_key(&self) -> ClusterKey {
         retry_until_ok("the cluster key", || async {
             if self.ordinal == 0 {
@@ -87,7 +92,8 @@ impl StatefulSet {
         self.api.create_key(&self.secret_name(), key).await
     }
 
-    /// Creates the Secret from the key of the first pod, if it is missing. Reports one with another key.
+    /// On pod 0, creates the Kubernetes Secret from this node's cluster key if the Secret is missing. Logs an error if the existing Secret
+    /// holds a different key.
     pub(crate) async fn ensure_key_secret(&self, config: &Config, own: &ClusterKey) {
         if self.ordinal > 0 || !config.cluster_key_file.as_os_str().is_empty() {
             return;
@@ -105,10 +111,11 @@ impl StatefulSet {
         }
     }
 
-    /// Waits for the removal of this node, if the set has shrunk below it. A set without pods keeps its members.
+    /// If the StatefulSet was scaled down and no longer includes this pod, waits until the cluster has removed this node. Scaling to zero
+    /// pods removes no members.
     pub(crate) async fn leave_if_scaled_down(&self, replica: &Replica) {
         let removed = async {
-            // Ask Kubernetes until it responds. Pod 0 need not ask, because it is never removed.
+            // Keep asking Kubernetes until it responds. Pod 0 skips this step, because it is never removed from the set.
             if self.ordinal > 0
                 && (1..=self.ordinal).contains(&retry_until_ok("the number of pods", || self.replicas()).await)
             {
@@ -123,7 +130,7 @@ impl StatefulSet {
     }
 }
 
-/// Repeats a request until it succeeds, and logs each new reason why it does not.
+/// Retries a request until it succeeds. Logs each error that differs from the previous error.
 async fn retry_until_ok<T, F: Future<Output = Result<T, String>>>(what: &str, request: impl Fn() -> F) -> T {
     let mut logged = String::new();
     loop {
@@ -139,10 +146,11 @@ async fn retry_until_ok<T, F: Future<Output = Result<T, String>>>(what: &str, re
     }
 }
 
-/// Discards the data folder of a removed node that has stopped. After a crash, the folder is either whole or gone.
+/// Deletes the data folder of a node that was removed and has stopped. If the process crashes meanwhile, the folder is either intact or
+/// gone.
 ///
 /// # Errors
-/// The folder cannot be renamed, as when it is the root of its volume, or deleted.
+/// Fails if the folder cannot be renamed or deleted, for example because it is the root of its volume.
 pub fn discard_data_dir(data_dir: &Path) -> io::Result<()> {
     let removed = data_dir.with_extension("removed");
     if removed.exists() {

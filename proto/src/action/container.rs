@@ -1,15 +1,15 @@
-//! Checks of containers.
+//! Validates container actions.
 
 use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_secret_refs};
 use crate::limits::check_count;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, limits};
 
-/// The network of the worker's machine itself.
+/// Network name that makes a container share the network of the worker's machine.
 pub const HOST_NETWORK: &str = "host";
 
 impl Volume {
-    /// Whether the source is a folder or file of the worker, and not a volume of the engine.
+    /// Whether the source is a path on the worker, rather than a named Docker or Podman volume.
     pub fn is_path(&self) -> bool {
         self.source.starts_with('/')
     }
@@ -31,7 +31,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
         let problem = format!("{:?} is not a user; expected for example 1000:1000", truncate_for_message(user));
         return Err(Rejection::invalid("action.user", problem));
     }
-    // `container:NAME` would join the network of any other container.
+    // Allow no colon in the network name, because `container:NAME` could join the network of any other container.
     if let Some(name) = action.network.as_ref().filter(|name| !is_name(name, b"._-")) {
         let problem = format!(
             "{:?} is not a network; expected none, host, or the name of one that the engine has",
@@ -100,7 +100,7 @@ fn check_container_limits(given: &ContainerLimits) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Whether a string has the length of a name, and only letters, digits and this punctuation.
+/// Whether `text` has 1 to `NAME_BYTES_MAX` bytes, and contains only ASCII letters, digits and characters from `punctuation`.
 fn is_name(text: &str, punctuation: &[u8]) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || punctuation.contains(&b))

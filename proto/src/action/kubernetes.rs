@@ -1,6 +1,6 @@
-//! Checks of Jobs of Kubernetes.
+//! Validates Kubernetes Job templates.
 //!
-//! Only what the scheduler depends on is checked here. The API of the cluster checks the rest, and may know newer fields.
+//! This module checks only the fields that the scheduler depends on. The Kubernetes API checks the rest, and may know newer fields.
 
 use super::KubernetesAction;
 use super::container::check_image_name;
@@ -10,7 +10,7 @@ use serde_json::Value;
 const KUBERNETES_ACTION_FIELD: &str = "action.kubernetes";
 /// Lists of containers in the specification of a pod.
 const CONTAINER_LIST_FIELDS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
-/// Kinds of volumes whose files have modes.
+/// Kinds of Kubernetes volumes that let a template set file permissions (modes).
 const VOLUME_KINDS_WITH_MODES: [&str; 4] = ["secret", "configMap", "downwardAPI", "projected"];
 
 pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
@@ -69,19 +69,19 @@ fn convert_octal_modes(value: &mut Value) {
     }
 }
 
-/// Calls `with` with the images of all containers of a Job.
+/// Collects the image names in a Job, and passes them to the callback `with`.
 pub(super) fn with_images<T>(action: &KubernetesAction, with: impl FnOnce(&[&str]) -> T) -> T {
     // Parsing cannot fail, because the template was checked before it was stored.
     let job: Value = serde_json::from_slice(&action.job).unwrap_or_default();
     with(&list_images(&job).collect::<Vec<_>>())
 }
 
-/// Returns all images of a Job. A container without an image gives an empty name, which no list of images allows.
+/// Returns all image names in a Job. A container without an image yields an empty name, which matches no allow list.
 fn list_images(job: &Value) -> impl Iterator<Item = &str> {
     let pod = &job["spec"]["template"]["spec"];
     let lists = CONTAINER_LIST_FIELDS.into_iter().flat_map(move |list| pod[list].as_array().into_iter().flatten());
     let of_containers = lists.map(|container| container["image"].as_str().unwrap_or_default());
-    // A volume can show the files of an image.
+    // Include the volumes too, because a volume can mount the files of an image.
     let volumes = pod["volumes"].as_array().into_iter().flatten();
     of_containers.chain(volumes.filter_map(|volume| volume["image"]["reference"].as_str()))
 }

@@ -1,4 +1,4 @@
-//! Access tokens, rules of namespaces, secrets and the audit log: from the wire to `sched-core` and back.
+//! Converts access tokens, namespace rules, secrets and audit log lines between wire messages and `sched-core` types.
 
 use crate::v1;
 use bytes::Bytes;
@@ -20,7 +20,7 @@ pub fn allow_list_to_wire(list: &AllowList) -> Option<v1::AllowList> {
 /// Reads an allow list.
 ///
 /// # Errors
-/// It has too many names.
+/// Fails if the list has too many names.
 pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<AllowList, Rejection> {
     let Some(v1::AllowList { names }) = list else {
         return Ok(AllowList::ANY);
@@ -33,19 +33,20 @@ pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<
     Ok(AllowList::from_names(names))
 }
 
-/// A list with just this name allows everything. It is used in fields where an absent list has another meaning.
+/// Wildcard name: if it is the only entry of an allow list, the list allows everything. It is needed for fields in which an absent list
+/// does not mean "allow everything".
 pub const ANY_NAME: &str = "any";
 
-/// Reads a list in which [`ANY_NAME`] allows all. Returns `None` if it is absent.
+/// Reads an allow list in which the single entry [`ANY_NAME`] allows everything. Returns `None` if the list is absent.
 ///
 /// # Errors
-/// It has too many names.
+/// Fails if the list has too many names.
 pub fn explicit_allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<Option<AllowList>, Rejection> {
     let read = |list: v1::AllowList| allow_list_from_wire(field, Some(list).filter(|list| list.names != [ANY_NAME]));
     list.map(read).transpose()
 }
 
-/// Returns the wire form of a list that says [`ANY_NAME`] instead of being absent.
+/// Replaces an absent allow list with a list that contains only [`ANY_NAME`], which explicitly allows everything.
 pub fn explicit_allow_list(list: Option<v1::AllowList>) -> Option<v1::AllowList> {
     let names = vec![ANY_NAME.to_owned()];
     list.or(Some(v1::AllowList { names }))
@@ -68,7 +69,7 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
 /// Reads the rules of a namespace.
 ///
 /// # Errors
-/// A list has too many names, or `http` is not understood.
+/// Fails if a list has too many names, or `http` cannot be parsed.
 pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Rejection> {
     let http = rules.http.map(|text| text.parse::<EgressRule>()).transpose();
     Ok(NamespaceRules {
@@ -95,7 +96,7 @@ pub fn namespace_to_wire(name: &str, namespace: &Namespace) -> v1::Namespace {
 /// Reads the hash of a token's secret.
 ///
 /// # Errors
-/// It does not have 32 bytes.
+/// Fails if the hash is not 32 bytes long.
 pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Rejection> {
     hash.try_into().map_err(|_| {
         let problem = format!("has {} bytes; expected the SHA-256 of the secret, 32 bytes", hash.len());
@@ -103,7 +104,8 @@ pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Rejection> {
     })
 }
 
-/// Reads a role with its limits. Tasks without a namespace are those of `default`, as everywhere.
+/// Reads a role, and the namespaces and tasks that it is limited to. If the role is `runner` and the request lists tasks but no namespaces,
+/// the namespace is `default`, as in all other calls.
 fn grant_from_wire(
     role: &str,
     namespaces: Option<v1::AllowList>,
@@ -127,7 +129,7 @@ fn describe_grant(Grant { role, namespaces, tasks }: &Grant) -> String {
 /// Reads an identity provider and its name. A rule that is given twice counts once.
 ///
 /// # Errors
-/// A role is unknown, or a list has too many names.
+/// Fails if a role is unknown, or a list has too many names.
 pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Rejection> {
     let mut rules = Vec::new();
     for rule in wire.rules {
@@ -147,7 +149,8 @@ pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Reje
     Ok((wire.name, provider))
 }
 
-/// Returns the wire form of an identity provider, as far as its record says.
+/// Returns the wire form of an identity provider. `has_client_secret` and `redirect_url` stay unset, because the stored record does not
+/// contain them.
 pub fn provider_to_wire(name: String, provider: Provider) -> v1::Provider {
     let rule = |SignOnRule { claims, grant }| v1::SignOnRule {
         claims,
@@ -167,10 +170,10 @@ pub fn provider_to_wire(name: String, provider: Provider) -> v1::Provider {
     }
 }
 
-/// Reads a token to create.
+/// Reads a request to create a token.
 ///
 /// # Errors
-/// The role is unknown, the hash is invalid, or a list has too many names. `apply` checks the rest.
+/// Fails if the role is unknown, the hash is invalid, or a list has too many names. `apply` does all other checks.
 pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, Rejection> {
     let exchange =
         request.uses.map(|uses_left| TokenExchangeTerms { uses_left, lifetime_ms: request.personal_lifetime_ms });
@@ -216,7 +219,7 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
     }
 }
 
-/// Returns a secret's record without its value. `locked` means that the cluster has lost the key that opens it.
+/// Returns a secret's record without its value. `locked` means that the cluster has lost the key that decrypts the secret.
 pub fn secret_to_wire(namespace: &str, name: &str, secret: &Secret, locked: bool) -> v1::SecretInfo {
     v1::SecretInfo {
         namespace: namespace.to_owned(),
@@ -253,7 +256,7 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
     }
 }
 
-/// Returns the wire form of rejected calls.
+/// Converts a record of rejected calls to its wire form.
 pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedCalls {
     let (token, key_epoch) = match refusal.principal {
         Some(Principal::Token(id)) => (Some(id), None),
@@ -269,7 +272,7 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedCalls {
     }
 }
 
-/// Reads rejected calls. Returns `None` for a call that only a newer release knows.
+/// Reads a node's report about rejected calls. Returns `None` if the report names a call that only a newer release knows.
 pub fn refusal_from_wire(refused: &v1::RefusedCalls) -> Option<Refusal> {
     let key = refused.key_epoch.map(|epoch| Principal::Key { epoch });
     Some(Refusal {

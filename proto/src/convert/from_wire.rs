@@ -1,4 +1,4 @@
-//! From the wire to `sched-core`. Input is untrusted: an invalid value is rejected with the name of its field.
+//! Converts wire messages to `sched-core` types. Input is untrusted: an invalid value is rejected with the name of its field.
 
 use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
@@ -10,7 +10,7 @@ use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter
 use sched_core::task::{NextRun, ParamSpec, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Rejection, Timestamp};
 
-/// The zone that an empty string stands for.
+/// Time zone that is used if a zone field is empty.
 const ZONE_DEFAULT: &str = "UTC";
 
 fn missing_field(field: &str, expected: &str) -> Rejection {
@@ -24,7 +24,7 @@ fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Rejection
     })
 }
 
-/// Returns an instant, rejecting one outside the years 1 to 9999.
+/// Converts Unix milliseconds to a timestamp. Rejects times outside the years 1 to 9999.
 pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Rejection> {
     let at = Timestamp::from_millis(unix_ms);
     if at.as_millis() == unix_ms {
@@ -38,11 +38,12 @@ fn text_or_default(text: String, default: &str) -> String {
     if text.is_empty() { default.to_owned() } else { text }
 }
 
-/// A task as a client asks for it, with its action and its policies checked. `accepted_at` stands for an absent dtstart.
+/// Converts a task definition from a client, and validates its action and policies. If a recurrence rule has no `dtstart`, it starts at
+/// `accepted_at`.
 ///
 /// # Errors
 ///
-/// Names the field that is missing or not understood.
+/// Fails if a field is missing or invalid. The error names the field.
 pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec, Rejection> {
     let action = wire.action.and_then(|action| action.kind);
     let action = action.ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
@@ -65,11 +66,11 @@ fn param_spec(wire: v1::ParamSpec) -> ParamSpec {
     ParamSpec { help: wire.help, default: wire.default, choices: wire.choices, pattern: wire.pattern }
 }
 
-/// The bounds of a task. The leader that accepts the task sets the seed of the jitter.
+/// Converts the limits on a task's schedule. The jitter seed stays 0, because the leader sets it when it accepts the task.
 ///
 /// # Errors
 ///
-/// When an instant is out of range.
+/// Fails if a timestamp is out of range.
 pub fn schedule_bounds(wire: v1::Bounds) -> Result<Bounds, Rejection> {
     let instant = |field: &str, at: Option<i64>| at.map(|at| instant(field, at)).transpose();
     Ok(Bounds {
@@ -87,11 +88,11 @@ pub fn schedule_bounds(wire: v1::Bounds) -> Result<Bounds, Rejection> {
     })
 }
 
-/// A calendar, normalized.
+/// Converts and normalizes a calendar.
 ///
 /// # Errors
 ///
-/// When it is absent or an instant is out of range.
+/// Fails if the calendar is absent, or a timestamp is out of range.
 pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Rejection> {
     let wire = wire.ok_or_else(|| missing_field("calendar", "days and intervals"))?;
     let interval = |wire: v1::ClosedInterval| {
@@ -109,7 +110,7 @@ pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Rejection> {
     Ok(CalendarSpec { source: wire.source.map(|source| Box::new(calendar_source(source))), ..spec })
 }
 
-/// The source of a calendar, unchecked. Its status is ignored, because only the cluster sets it.
+/// Converts a calendar's source without validating it. The status fields are ignored, because only the cluster may set them.
 fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
     CalendarSource {
         url: wire.url,
@@ -122,11 +123,11 @@ fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
     }
 }
 
-/// The namespace and the name of a calendar.
+/// Validates and returns a calendar's namespace and name. An empty namespace becomes `default`.
 ///
 /// # Errors
 ///
-/// When one of them is not a valid name.
+/// Fails if the namespace or the name is invalid.
 pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Rejection> {
     let namespace = text_or_default(namespace, DEFAULT_NAMESPACE);
     sched_core::task::validate::validate_name("namespace", &namespace)?;
@@ -139,7 +140,8 @@ pub fn calendar_name(namespace: String, name: String) -> Result<(String, String)
 ///
 /// # Errors
 ///
-/// When no form is given, or an instant or a policy is not understood. The rules themselves are checked when they are compiled.
+/// Fails if the kind of schedule is missing, or a timestamp or policy is invalid. The recurrence rules themselves are checked when they are
+/// compiled.
 pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, Rejection> {
     use v1::schedule::Form;
     let form = wire
@@ -196,7 +198,7 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
     })
 }
 
-/// Returns the second an instant lies in.
+/// Rounds a timestamp down to a whole second.
 pub fn floor_to_second(at: Timestamp) -> Timestamp {
     at.plus_millis(-at.as_millis().rem_euclid(1000))
 }
@@ -216,7 +218,7 @@ fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Rejection> {
 ///
 /// # Errors
 ///
-/// When it is absent or not known.
+/// Fails if the value is unspecified or unknown.
 pub fn lost_run_outcome(number: i32) -> Result<LostRunOutcome, Rejection> {
     Ok(match decode_enum("resolution", number)? {
         v1::Resolution::Unspecified => {
@@ -232,7 +234,7 @@ pub fn lost_run_outcome(number: i32) -> Result<LostRunOutcome, Rejection> {
 ///
 /// # Errors
 ///
-/// When the task is not named at all, or the name is not valid.
+/// Fails if neither an id nor a name is given, or the name is invalid.
 pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
     use v1::task_ref::By;
     match wire.and_then(|task| task.by) {
@@ -247,22 +249,21 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
     }
 }
 
-/// The name of a run.
+/// Converts a run id.
 ///
 /// # Errors
 ///
-/// When it is absent.
+/// Fails if the id is absent.
 pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Rejection> {
     let id = wire.ok_or_else(|| missing_field("run", "a task id and a number"))?;
     Ok(RunId::new(TaskId(id.task), id.number))
 }
 
-/// The key that identifies a repeated call. Every call that changes something must have it: without it, a repeat could not be distinguished
-/// from a second request.
+/// Converts a request key. Every call that changes something needs such a key, so that a retry can be distinguished from a new request.
 ///
 /// # Errors
 ///
-/// When it is absent, or the caller's text is empty or too long.
+/// Fails if the key is absent, or a caller-chosen key is empty or too long.
 pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection> {
     use v1::request_key::Key;
     match wire.and_then(|request| request.key) {
@@ -289,11 +290,11 @@ pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }
 
-/// A change of the cluster's settings: the new values, and the keys to reset to their built-in values.
+/// Converts a change to the cluster's settings. Returns the new values, and the keys to reset to their built-in values.
 ///
 /// # Errors
 ///
-/// When nothing is changed, a key is not known or comes twice, or a value is not acceptable.
+/// Fails if no setting is given, a key is unknown or duplicated, or a value is invalid.
 pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec<String>), Rejection> {
     if set.is_empty() && unset.is_empty() {
         return Err(Rejection::invalid("config", "names no setting; expected for example tries=3"));
@@ -316,11 +317,11 @@ pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec
     Ok((config, cleared))
 }
 
-/// A task's state.
+/// Converts a task state.
 ///
 /// # Errors
 ///
-/// The number is not a state.
+/// Fails if `number` is not a known state.
 pub fn task_state(number: i32) -> Result<TaskState, Rejection> {
     Ok(match decode_enum("state", number)? {
         v1::TaskState::Unspecified => return Err(missing_field("state", "a task state")),
@@ -333,11 +334,11 @@ pub fn task_state(number: i32) -> Result<TaskState, Rejection> {
     })
 }
 
-/// A next run time.
+/// Converts a task's next run time.
 ///
 /// # Errors
 ///
-/// When it is absent or an instant is out of range.
+/// Fails if the value is absent, or a timestamp is out of range.
 pub fn next_run(wire: Option<v1::NextRun>) -> Result<NextRun, Rejection> {
     use v1::next_run::Next;
     Ok(match wire.and_then(|next| next.next) {

@@ -1,4 +1,4 @@
-//! From `sched-core` to the wire. Cannot fail.
+//! Converts `sched-core` types to wire messages. These conversions cannot fail.
 
 mod ledger;
 mod replies;
@@ -22,7 +22,7 @@ use sched_core::task::{
     NextRun, OccurrenceOutcome, ParamSpec, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
 
-/// A task's definition. An action that only a newer release knows is left out.
+/// Converts a task's definition to its wire form. The action is left out if only a newer release can decode it.
 pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
     v1::TaskSpec {
         namespace: spec.namespace.clone(),
@@ -43,8 +43,8 @@ fn param_spec(spec: ParamSpec) -> v1::ParamSpec {
     v1::ParamSpec { help: spec.help, default: spec.default, choices: spec.choices, pattern: spec.pattern }
 }
 
-/// Returns a task that a caller submits. With `starts_when_accepted`, the leader's clock decides where its rules begin, instead of their
-/// dtstart.
+/// Converts a task definition for a submit request. If `starts_when_accepted` is set, `dtstart` is omitted, so that the recurrence rules
+/// start when the leader accepts the task.
 pub fn task_spec_for_submit(spec: &TaskSpec, starts_when_accepted: bool) -> v1::TaskSpec {
     let mut task = task_spec(spec);
     if starts_when_accepted
@@ -55,13 +55,13 @@ pub fn task_spec_for_submit(spec: &TaskSpec, starts_when_accepted: bool) -> v1::
     task
 }
 
-/// The policies that a task does not state, with their settled values.
+/// Returns the policies that a task leaves at their defaults, with the effective values from `settled`.
 pub fn policy_defaults(spec: &TaskSpec, settled: &Policy) -> Vec<v1::Param> {
     let texts = |field: &PolicyField| v1::Param::new(field.name, field.format_values(settled).concat());
     spec.policy.fields_using_defaults().map(texts).collect()
 }
 
-/// The bounds of a task.
+/// Converts the limits on a task's schedule.
 pub fn schedule_bounds(bounds: &Bounds) -> v1::Bounds {
     v1::Bounds {
         not_before_unix_ms: bounds.not_before.map(Timestamp::as_millis),
@@ -115,7 +115,7 @@ pub fn calendar_source(source: &CalendarSource, status: Option<&SourceStatus>) -
     wire
 }
 
-/// A calendar in a list, without its source.
+/// Converts a calendar to the summary that lists show. The `source` field stays unset.
 pub fn calendar_summary(name: &str, calendar: &Calendar) -> v1::CalendarSummary {
     let count = |list: usize| u32::try_from(list).unwrap_or(u32::MAX);
     v1::CalendarSummary {
@@ -272,12 +272,12 @@ pub fn occurrence_outcome(outcome: OccurrenceOutcome) -> v1::Mark {
     }
 }
 
-/// The name of a run.
+/// Converts a run id.
 pub fn run_id(id: RunId) -> v1::RunId {
     v1::RunId { task: id.task.0, number: id.number }
 }
 
-/// A run's state. [`run`] adds why it is pending.
+/// Converts a run's state. The result does not say why a run is pending; [`run`] reports that in a separate field.
 pub fn run_state(state: RunState) -> v1::RunState {
     match state {
         RunState::Pending(_) => v1::RunState::Pending,
@@ -290,7 +290,7 @@ pub fn run_state(state: RunState) -> v1::RunState {
     }
 }
 
-/// Data of a task that its runs show.
+/// Details of a task that are shown with each of its runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunTaskInfo {
     job_title: Option<String>,
@@ -319,7 +319,7 @@ impl RunTaskInfo {
     }
 }
 
-/// A run, without its output.
+/// Converts a run to its protobuf message, without the run's output.
 pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     let (pending, delayed_until) = match run.state {
         RunState::Pending(Ready) => (v1::Pending::Ready, None),
@@ -393,7 +393,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             lost: children.lost,
         }),
         skipped: run.is_skipped(),
-        // The node fills in the needed runs.
+        // Leave this empty. The node later adds the upstream runs that this run depends on.
         needs: Vec::new(),
         last_line: match run.state {
             RunState::Failed => last_line(&run.output_tail),
@@ -402,7 +402,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     }
 }
 
-/// The last line with text, which usually names the problem.
+/// Returns the last non-blank line of the output. For a failed run, this line usually names the problem.
 fn last_line(output: &[u8]) -> String {
     const SEARCHED_TAIL_BYTES: usize = 1024;
     const LINE_CHARS_MAX: usize = 200;
@@ -411,7 +411,8 @@ fn last_line(output: &[u8]) -> String {
     line.unwrap_or_default().trim().chars().take(LINE_CHARS_MAX).collect()
 }
 
-/// Returns the reason for a run's state. The reason of a ready run is derived here, because nothing changes its record while it waits.
+/// Returns the text that explains a run's state. For a ready run, the text is computed here, because the stored record is not updated while
+/// the run waits.
 fn run_state_reason(run: &Run) -> String {
     if let Some(children) = run.children.filter(|_| run.state == RunState::Expanded && run.reason == RunReason::None) {
         return children.to_string();
@@ -494,7 +495,7 @@ pub fn task_ref(task: &TaskRef) -> v1::TaskRef {
     v1::TaskRef { by: Some(by) }
 }
 
-/// The key that identifies a repeated call.
+/// Converts a request key, which lets the cluster recognize a repeated call.
 pub fn request_key(key: &RequestKey) -> v1::RequestKey {
     use v1::request_key::Key;
     let key = match key {

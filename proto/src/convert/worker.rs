@@ -1,4 +1,4 @@
-//! Between the stream's messages and the types of `sched-core`, in both directions: the leader's end uses it too.
+//! Converts between the messages on a worker's stream and `sched-core` types. Both the worker and the leader use this module.
 
 use super::access::{rules_from_wire, rules_to_wire};
 use super::to_wire::{resource_usage, run_id, trigger_params};
@@ -31,7 +31,7 @@ pub enum WireError {
     /// The action has a kind or a field that only a newer release knows.
     #[error("action has a part that this version does not know")]
     Action,
-    /// The rules of the namespace are not understood. Without them, the run must not start.
+    /// The namespace's rules cannot be parsed. The run must not start, because the rules could not be enforced.
     #[error("rules of the namespace: {0}")]
     Rules(String),
     /// A field has a value that this build does not know.
@@ -54,7 +54,7 @@ pub enum WireError {
     },
 }
 
-/// An attempt as a worker needs to know it: everything that `Run` carries.
+/// Everything that a worker needs to execute an attempt. This is the decoded form of the `Run` message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
     /// The run.
@@ -65,13 +65,13 @@ pub struct Job {
     pub namespace: String,
     /// The task's name.
     pub task_name: Option<String>,
-    /// When the run was to start.
+    /// Scheduled start time of the run.
     pub scheduled_at: Timestamp,
     /// Which attempt of the run this is, from 1.
     pub attempt_number: u32,
     /// Action to execute.
     pub action: Action,
-    /// Longest run, after which its whole process tree is killed.
+    /// Time limit for the attempt. If it is exceeded, the whole process tree is killed.
     pub time_limit: Option<Duration>,
     /// Parameters of a manual trigger.
     pub params: Vec<(String, String)>,
@@ -79,23 +79,23 @@ pub struct Job {
     pub inputs: BTreeMap<String, Bytes>,
     /// The upstream run that caused this run.
     pub follows: Option<RunId>,
-    /// Whether the run may be started again. An at-most-once attempt is never stopped for lack of contact.
+    /// Whether the run may be started more than once. An at-most-once attempt keeps running if its worker loses contact with the cluster.
     pub delivery: DeliveryGuarantee,
-    /// How long the cluster waits for the attempt without contact to its worker.
+    /// How long the cluster waits for the attempt after losing contact with the worker.
     pub lease: Duration,
-    /// Whether an earlier attempt may have started the action, which must not start again.
+    /// If true, the worker must reattach to the action instead of starting it, because an earlier attempt may already have started it.
     pub reattach_only: bool,
-    /// Newest result of an earlier attempt.
+    /// The most recent result that an earlier attempt of this run reported.
     pub last_result: Vec<u8>,
     /// Rules of the namespace.
     pub rules: NamespaceRules,
     /// Secrets that the action names.
     pub secrets: Secrets,
-    /// Which try of the run this is, from 1. Moves to other workers do not count.
+    /// Number of this try, starting at 1. Reassigning the run to another worker does not count as a new try.
     pub try_number: u32,
     /// Trace to which the attempt belongs.
     pub trace: Option<TraceContext>,
-    /// Name of the worker, if the task runs on each one.
+    /// Name of this worker, if the task runs on every worker.
     pub worker: Option<String>,
 }
 
@@ -140,7 +140,7 @@ pub fn attempt_to_wire(run: RunId, token: AttemptToken) -> pb::Attempt {
 /// Reads a run id.
 ///
 /// # Errors
-/// It is missing.
+/// Fails if the id is missing.
 pub fn run_id_from_wire(run: Option<v1::RunId>) -> Result<RunId, WireError> {
     let run = run.ok_or(WireError::Missing("run"))?;
     Ok(RunId::new(TaskId(run.task), run.number))
@@ -149,14 +149,15 @@ pub fn run_id_from_wire(run: Option<v1::RunId>) -> Result<RunId, WireError> {
 /// Reads an attempt.
 ///
 /// # Errors
-/// It, or a part of it, is missing.
+/// Fails if the attempt, its run id or its token is missing.
 pub fn attempt_from_wire(attempt: Option<&pb::Attempt>) -> Result<(RunId, AttemptToken), WireError> {
     let attempt = attempt.ok_or(WireError::Missing("attempt"))?;
     let token = attempt.token.ok_or(WireError::Missing("attempt.token"))?;
     Ok((run_id_from_wire(attempt.run)?, AttemptToken { index: token.index, position: token.position }))
 }
 
-/// Returns the message that starts a job, as a leader sends it: for tests of workers. A worker refuses an action that is not valid.
+/// Builds the `Run` message that a leader would send for `job`, for use in worker tests. An invalid action is encoded as empty bytes, which
+/// the worker rejects.
 pub fn job_to_wire(job: &Job) -> pb::Run {
     pb::Run {
         attempt: Some(attempt_to_wire(job.run, job.token)),
@@ -207,7 +208,7 @@ pub fn lease_from_wire(run: &pb::Run) -> Duration {
 /// Reads a job.
 ///
 /// # Errors
-/// A part is missing or has a value that this build does not know.
+/// Fails if a field is missing or has a value that this build does not know.
 pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
     let (id, token) = attempt_from_wire(run.attempt.as_ref())?;
     Ok(Job {
@@ -236,7 +237,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         },
         secrets: run.secrets.into_iter().collect(),
         try_number: run.try_number,
-        // An invalid trace is ignored: it is never a reason not to start.
+        // Ignore an invalid `traceparent`, because a tracing problem must not keep a run from starting.
         trace: run.traceparent.parse().ok(),
     })
 }
@@ -267,10 +268,10 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
     }
 }
 
-/// Reads a result within [its limits](RunResult::truncate_to_limits), so that no report is too large to be proposed.
+/// Reads a result and truncates it to [its limits](RunResult::truncate_to_limits), so that the report always fits into a log entry.
 ///
 /// # Errors
-/// The verdict is missing or not known.
+/// Fails if the verdict is missing or unknown.
 pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
     let verdict = match decode_enum::<pb::Verdict>("result.verdict", result.verdict)? {
         pb::Verdict::Unspecified => return Err(WireError::Missing("result.verdict")),
@@ -298,11 +299,11 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
     Ok(result.truncate_to_limits())
 }
 
-/// Reads a worker's introduction as the command that opens its session.
+/// Converts a worker's `Hello` message into the command that opens its session.
 ///
 /// # Errors
-/// Another version of the protocol, no slots or too many, too many attempts, or an attempt with a part missing. Names and labels are
-/// checked where the command is proposed, with those of the other calls.
+/// Fails if the protocol version differs, the number of slots is out of range, there are too many attempts, or an attempt is incomplete.
+/// Names and labels are checked later, when the command is proposed, as for all other calls.
 pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let expected = PROTOCOL_VERSION.to_string();
@@ -337,15 +338,15 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
     })
 }
 
-/// Returns the wire form of the end of a journal.
+/// Converts a journal's end position to its wire form.
 pub fn journal_position_to_wire(position: JournalPosition) -> pb::JournalPosition {
     pb::JournalPosition { length: position.length, head: Bytes::copy_from_slice(&position.head) }
 }
 
-/// Reads the end of a journal, where there is one.
+/// Reads the position at which a worker's journal ends, if the worker sent a position.
 ///
 /// # Errors
-/// The hash does not have 16 bytes.
+/// Fails if the hash is not 16 bytes long.
 pub fn journal_position_from_wire(
     position: Option<&pb::JournalPosition>,
 ) -> Result<Option<JournalPosition>, WireError> {
@@ -357,7 +358,7 @@ pub fn journal_position_from_wire(
     Ok(Some(JournalPosition { length: position.length, head }))
 }
 
-/// Returns the two halves of a journal id, the high one first.
+/// Splits a journal id into its high and low 64 bits, in that order.
 pub fn journal_id_to_wire(journal: u128) -> (u64, u64) {
     // The casts truncate on purpose: each keeps one half.
     ((journal >> 64) as u64, journal as u64)

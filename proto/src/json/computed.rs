@@ -1,7 +1,7 @@
-//! Properties that are derived from the fields with the option `(json) = COMPUTED`.
+//! JSON properties that are derived from the fields marked `(json) = COMPUTED`.
 //!
-//! They repeat what a message says already, in a form that is handier in JSON, so nodes do not send them. They see only the message, and
-//! therefore nothing that the node has hidden from a viewer.
+//! These properties only restate a message's data in a more convenient form, so nodes do not send them over gRPC. They are computed from
+//! the message alone, so they cannot reveal anything that the node has hidden from a viewer.
 
 use super::properties::Properties;
 use crate::show::{Instant, State, decode_result, decode_task_spec, format_epoch_day, next_run_time};

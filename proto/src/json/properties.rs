@@ -1,19 +1,20 @@
-//! The two readers of a message's list of properties: one writes their values, the other their schema.
+//! Two visitors for a message's JSON properties: `ValueWriter` writes the values, and `SchemaWriter` writes the schema.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde::ser::SerializeMap;
 use serde_json::{Map, Value};
 
-/// Receives the properties of a message. Each must be added whatever its value, because the schema is made from an empty message.
+/// Receives the JSON properties of a message. A message must add every property regardless of its value, because the schema is generated
+/// from an empty message.
 pub(super) trait Properties {
     fn add<T: Serialize + JsonSchema>(&mut self, name: &'static str, description: &str, value: T);
 
-    /// Adds a property that is left out while it has no value.
+    /// Adds a property that is omitted from the JSON if `value` is `None`.
     fn add_if_some<T: Serialize + JsonSchema>(&mut self, name: &'static str, description: &str, value: Option<T>);
 }
 
-/// Writes values into a map, until the first error takes its place.
+/// Serializes property values into a map. After the first error, it holds that error instead of the map, and ignores further values.
 pub(super) struct ValueWriter<M: SerializeMap>(pub(super) Result<M, M::Error>);
 
 impl<M: SerializeMap> Properties for ValueWriter<M> {
@@ -32,7 +33,7 @@ impl<M: SerializeMap> Properties for ValueWriter<M> {
     }
 }
 
-/// Collects types and descriptions.
+/// Builds a JSON schema from the types and descriptions of a message's properties.
 pub(super) struct SchemaWriter<'a> {
     generator: &'a mut SchemaGenerator,
     properties: Map<String, Value>,

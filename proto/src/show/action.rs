@@ -1,9 +1,9 @@
-//! An action in one line.
+//! Formats an action as a one-line summary.
 
 use crate::action::Action;
 use sched_core::text::{mask_passwords, shortened_to};
 
-/// Longest text within a line.
+/// Maximum number of payload characters shown in the summary.
 const PREVIEW_CHARS_MAX: usize = 60;
 
 /// Writes an action in one line, without the passwords of its URLs.
@@ -46,7 +46,7 @@ fn format_command(words: &[String]) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Quotes an argument as a shell would need it.
+/// Quotes an argument for use in a shell, if necessary.
 pub fn shell_quote(arg: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
     if !arg.is_empty() && arg.chars().all(plain) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', "'\\''")) }

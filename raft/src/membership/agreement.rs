@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
-/// Version 1 of the agreement of the initial members.
+/// The list of initial members on which the nodes agree during bootstrap. This is version 1 of the stored format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct BootstrapAgreement {
-    /// The members, by node id. Empty on a node that joined later.
+    /// The initial members, by node id. The map is empty on a node that joined after the bootstrap.
     pub(crate) members: BTreeMap<u64, MemberInfo>,
-    /// Set once this node's log has held a membership. An empty log then means that the log was lost.
+    /// Set once a cluster membership has been written to this node's log. If this is set and the log is empty, the log was lost.
     pub(crate) begun: bool,
 }
 
@@ -22,7 +22,8 @@ impl BootstrapAgreement {
         Self { members, begun: false }
     }
 
-    /// Returns the cluster id. It does not depend on names and client addresses, which may change. So the members also agree on their keys.
+    /// Returns the cluster id, a hash of each member's node id, peer address and key. Nodes with the same cluster id therefore also agree
+    /// on all keys. Names and client addresses are left out, because they may change.
     pub(crate) fn cluster_id(&self) -> [u8; 16] {
         let mut hash = Sha256::new();
         hash.update(b"sched cluster 1\n");

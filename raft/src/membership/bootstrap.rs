@@ -1,13 +1,13 @@
 //! Cluster bootstrap: creates one cluster from its initial members.
 //!
-//! Every initial member has the same list of addresses. Each asks all of them for their node ids until all have answered, and stores the
-//! list of ids and addresses durably. This is its *agreement*, which never changes. The cluster id is a hash of it. When all members report
-//! the same agreement, each adopts the cluster id. Only the member with the lowest node id then writes the first membership to its log; the
-//! others receive it as followers.
+//! Every initial member has the same list of addresses. Each member asks all members for their node ids until all have answered, and stores
+//! the list of ids and addresses durably. This stored list is the member's *agreement*, and never changes. The cluster id is a hash of the
+//! agreement. When all members report the same agreement, each adopts the cluster id. Only the member with the lowest node id then writes
+//! the first membership to its log; the others receive it as followers.
 //!
-//! A crash at any point is harmless: the agreement is read again, and a node writes the first membership only if it never had one. A member
-//! that lost its data folder returns with a new node id, which is not in the agreement. It is refused and must join instead. So one list
-//! can never create two clusters.
+//! A crash at any point is harmless: the agreement is read again, and a node writes the first membership only if its log has never held a
+//! membership. A member that lost its data folder returns with a new node id, which is not in the agreement. It is refused and must join
+//! instead. So one list can never create two clusters.
 
 use crate::core::RaftGroup;
 use crate::error::RaftError;
@@ -22,18 +22,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two rounds of requests to the members.
+/// Pause between two rounds of requests to the initial members.
 const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Rounds between two log lines about missing members.
+/// While members are missing, a line is logged once per this many rounds of requests.
 const RETRIES_PER_LOG_LINE: u32 = 50;
-/// Rounds that the member with the lowest id waits for the others to adopt the cluster id, at a quarter of the pause each.
+/// Maximum number of times that the member with the lowest id checks whether the other members have adopted the cluster id. It sleeps for a
+/// quarter of `MEMBER_QUERY_RETRY_DELAY` between checks.
 const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
 
-/// Advice for a member with a different agreement.
+/// Error text for a member that has stored a different list of initial members.
 const AGREEMENT_MISMATCH_ADVICE: &str = "has agreed on different members, because a data folder was replaced in the meantime. If the cluster was never \
      bootstrapped, empty the data folders of all members and start again";
 
-/// Loads the agreement from the data folder.
+/// Loads the bootstrap agreement (the stored list of initial members) from the data folder.
 pub(crate) fn load(core: &RaftGroup) -> Result<(), RaftError> {
     let Some(bytes) = core.data.read_bootstrap_agreement()? else {
         return Ok(());
@@ -47,13 +48,13 @@ pub(crate) fn load(core: &RaftGroup) -> Result<(), RaftError> {
     Ok(())
 }
 
-/// Returns this node's agreement.
+/// Returns the list of initial members that this node has stored, if any.
 pub(crate) fn current_agreement(core: &RaftGroup) -> Option<BootstrapAgreement> {
     core.agreed.lock().clone()
 }
 
-/// Whether this node's log is lost, and with it the votes that the node has given. It must not serve peers: it could vote twice in a term,
-/// and the first message would make the log look like one that is merely behind.
+/// Whether this node has lost its log, including the record of its votes. Such a node must not answer peers, because it could vote twice in
+/// one term. Handling even one message would also hide the loss, since the log would then seem to be merely behind.
 pub(crate) fn has_lost_log(core: &RaftGroup) -> bool {
     let log = &core.log_store;
     let is_empty = log.vote().is_none() && log.last_purged_position().is_none() && log.first_index().is_none();
@@ -66,8 +67,8 @@ fn save(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError
     Ok(())
 }
 
-/// Makes this node part of a cluster: the one it belongs to, the one of its initial members, or the one it joins. Then keeps its membership
-/// up to date.
+/// Makes this node part of a cluster. The node returns to the cluster it already belongs to, bootstraps a new cluster with the initial
+/// members, or joins an existing cluster. Afterwards, this task keeps the node's membership up to date.
 pub(crate) async fn run(core: Arc<RaftGroup>) {
     let entered = tokio::select! {
         entered = bootstrap_or_join(&core) => entered,
@@ -129,11 +130,11 @@ async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], R
     Ok(cluster)
 }
 
-/// What the initial members say.
+/// Result of querying the initial members.
 enum AgreementOutcome {
-    /// They form a cluster with this node.
+    /// The initial members will form a new cluster that includes this node.
     Members(BootstrapAgreement),
-    /// They have formed one without it.
+    /// The other members have already formed the cluster with this id, without this node.
     Exists([u8; 16]),
 }
 
@@ -224,7 +225,8 @@ fn check_not_bootstrapped(
     if reply.node == core.node {
         return Ok(reply);
     }
-    // A member adopts its cluster id only after all members have agreed, and this node has not.
+    // If the peer already has a cluster id, that cluster was formed without this node. An id is adopted only after all members have agreed,
+    // and this node has not agreed yet.
     if !reply.cluster.is_empty() {
         return Err(match <[u8; 16]>::try_from(&reply.cluster[..]) {
             Ok(cluster) => BootstrapError::Exists(cluster),
@@ -241,7 +243,7 @@ fn check_not_bootstrapped(
     Ok(reply)
 }
 
-/// Waits until all members have the same agreement, then adopts the cluster id and initializes the log.
+/// Waits until all members have agreed on the same member list, then adopts the cluster id and initializes the log.
 async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<[u8; 16], RaftError> {
     let cluster = agreement.cluster_id();
     let mut round = 0;
@@ -254,10 +256,12 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
         let mut all_agreed = false;
         for (node, addresses, answer) in futures::future::join_all(answers).await {
             match answer.and_then(|reply| check_same_agreement(node, &cluster, &reply)) {
-                // A member that has adopted the cluster id has seen all members agree.
+                // If any member has adopted the cluster id, all members have agreed, because a member adopts the id only after it has seen
+                // them all agree.
                 Ok(belongs) => all_agreed |= belongs,
                 Err(BootstrapError::Temporary(why)) => waiting.push(format!("{}: {why}", addresses.peer_address)),
-                // `check_same_agreement` accepts the cluster of this agreement, and no other.
+                // The member belongs to a different cluster. If it belonged to the cluster that this node has agreed on,
+                // `check_same_agreement` would have returned `Ok`.
                 Err(BootstrapError::Exists(cluster)) => {
                     let why = format!("{} belongs to cluster {}", addresses.peer_address, hex(&cluster));
                     return Err(RaftError::Bootstrap(why));
@@ -289,7 +293,8 @@ fn is_initializer(core: &RaftGroup, agreement: &BootstrapAgreement) -> bool {
     agreement.members.keys().next() == Some(&core.node)
 }
 
-/// Gives the others time to adopt the cluster id. An election before that fails and costs a full timeout.
+/// Waits briefly for the other members to adopt the cluster id. An election that starts earlier would fail, and waste a full election
+/// timeout.
 async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgreement) {
     let cluster = agreement.cluster_id();
     for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {
@@ -305,7 +310,7 @@ async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgr
     }
 }
 
-/// Checks that a member has the same agreement. Returns whether it has adopted the cluster id.
+/// Checks that a member has agreed on the same initial members as this node. Returns whether that member has adopted the cluster id.
 fn check_same_agreement(node: u64, cluster: &[u8; 16], reply: &HelloReply) -> Result<bool, BootstrapError> {
     if reply.node != node {
         return Err(BootstrapError::Permanent(format!(
@@ -331,7 +336,7 @@ fn lost_log_error() -> RaftError {
     }
 }
 
-/// Writes the first membership if this is the node to do it and its log is still empty.
+/// Writes the first membership to the log, if this node has the lowest id among the members and its log is still empty.
 async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError> {
     if is_initialized(core).await? || !is_initializer(core, &agreement) {
         return Ok(());
@@ -345,7 +350,7 @@ async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
     core.raft.is_initialized().await.map_err(|e| RaftError::Stopped(e.to_string()))
 }
 
-/// Waits until the log holds a membership, and records this in the agreement.
+/// Waits until the Raft log contains a membership, and then marks the stored bootstrap agreement as `begun`.
 async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
     let wait = core.raft.wait(None);
     let reached = wait.metrics(|m| m.membership_config.nodes().next().is_some(), "the first membership");

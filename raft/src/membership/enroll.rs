@@ -1,4 +1,4 @@
-//! How a node gets the cluster key: from a member, with a join token or as a member that has lost the key.
+//! Fetches the cluster key from a member. A new node must present a join token, while a member that has lost the key needs no token.
 //!
 //! This is the client side, which runs before the node has a replica. It checks the server's identity before it sends the token, and leaves
 //! retries to its caller.
@@ -12,32 +12,32 @@ use std::error::Error;
 use std::net::IpAddr;
 use tonic::{Code, Status};
 
-/// Who has the cluster key, and decides which new nodes get it.
+/// Holds the cluster keys, and decides which new nodes may receive them.
 #[tonic::async_trait]
 pub trait KeyHolder: Send + Sync {
-    /// Uses up the join token of a new node. Called on the leader only. A repeated call of the same node succeeds, because it may not have
-    /// got its reply.
+    /// Consumes a new node's join token. Called only on the leader. The same node may repeat the call successfully, because the first reply
+    /// may have been lost.
     ///
     /// # Errors
-    /// The token is not valid, or this could not be decided.
+    /// Fails if the token is invalid, or could not be checked.
     async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status>;
 
     /// Returns the valid cluster keys with their certificates in PEM, by epoch.
     fn keys(&self) -> Vec<(u32, String)>;
 }
 
-/// Why a node has not got the cluster key.
+/// Why fetching the cluster key failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
-    /// The cluster gives this node no key, or the server does not belong to it. Another attempt has the same result.
+    /// The cluster rejects this node, or the server is not part of the expected cluster. Retrying will not help.
     #[error("{address}: {problem}")]
     Refused {
         /// Address of the server.
         address: String,
-        /// Its reason, and what to do.
+        /// Reason for the rejection, and what to do.
         problem: String,
     },
-    /// Another attempt may succeed.
+    /// The failure is temporary, so a retry may succeed.
     #[error("{address}: {problem}")]
     Unavailable {
         /// Address of the server.
@@ -47,9 +47,9 @@ pub enum EnrollError {
     },
 }
 
-/// Asks the node at a peer address for the cluster keys, and the leader if that node names it. Returns them in PEM, by epoch.
+/// Asks the node at a peer address for the cluster keys, and follows one redirect to the leader. Returns each key's epoch and PEM text.
 ///
-/// The certificate proves which key this node has. A member needs no `token`.
+/// `certificate` proves this node's identity. An existing member needs no `token`.
 ///
 /// # Errors
 /// See [`EnrollError`].
@@ -98,13 +98,14 @@ async fn request_keys(
     reply.outcome.ok_or_else(|| unavailable_error(address, "an empty answer"))
 }
 
-/// Returns the error for a call that has failed. Only these codes are the cluster's decision.
+/// Converts the status of a failed call to an error. The codes listed here mean a permanent rejection, and all other codes count as
+/// temporary.
 fn status_to_error(address: &str, status: &Status) -> EnrollError {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument | Code::FailedPrecondition => {
             refused_error(address, status.message().to_owned())
         }
-        // Ports for clients do not know the call.
+        // `Unimplemented` means that the address is a client port, which does not serve this call.
         Code::Unimplemented => refused_error(
             address,
             "is not a peer address; --join needs those of --peer-listen, by default with port 7500".to_owned(),

@@ -1,7 +1,7 @@
-//! Membership changes after the bootstrap: joining, moving and removing nodes.
+//! Membership changes after the bootstrap: adding nodes, changing their addresses, and removing them.
 //!
 //! A node asks any member, which points it to the leader. The leader calls the node back before it changes the membership, so a wrong
-//! address never gets in. New nodes join as learners; the caller of this crate decides who votes.
+//! address is never stored. New nodes join as learners; the caller of this crate decides who votes.
 
 use crate::core::{RaftGroup, not_leader_reply};
 use crate::error::RaftError;
@@ -23,20 +23,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// A follower without a message from a leader for this long asks whether it is still a member.
+/// If a follower hears from no leader for this long, it asks the other nodes whether it is still a member.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two join requests.
 const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Rounds of join requests between two log lines about members that do not accept this node.
+/// Number of rounds of join requests between two log lines that explain why this node is still waiting to join.
 const RETRIES_PER_LOG_LINE: u32 = 10;
-/// Timeout of a membership change: two quorum rounds, and the time for a learner to catch up before it votes.
+/// Timeout for a membership change. It allows for two quorum rounds, and for a learner to catch up before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one member's reply.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the members through which this node joins: those configured for it, or the initial ones.
+/// Returns the addresses through which this node joins: the `join` option, or `initial_cluster` if `join` is empty.
 fn join_addresses(core: &RaftGroup) -> &[String] {
     if core.options.join.is_empty() { &core.options.initial_cluster } else { &core.options.join }
 }
@@ -100,13 +100,13 @@ enum MemberStatus {
 /// Why a node sends a join request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum JoinKind {
-    /// To become a member.
+    /// The node wants to become a member.
     New,
-    /// It was a member before: to update its address, or to check whether it still is a member.
+    /// The node has been a member before. It wants to update its address, or to check whether it is still a member.
     Returning,
 }
 
-/// Sends a join request to the member at `address`, then to the leader it names.
+/// Sends a join request to the member at `address`. If that member redirects to the leader, sends the request there.
 async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<MemberStatus, String> {
     let reply = call_hello(core, address, 0).await?;
     if core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..]) {
@@ -143,7 +143,8 @@ async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -
     reply.into_inner().outcome.ok_or_else(|| "an empty answer".to_owned())
 }
 
-/// Handles a join request. Only a leader can add the node or update its address. The certificate has proved which key the node has.
+/// Handles a join request. Only a leader can add the node or update its address. The key in `sender` has already been verified through the
+/// sender's TLS certificate.
 pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> JoinReply {
     let outcome = match admit_member(core, sender, request).await {
         Ok(MemberStatus::Member) => Outcome::Joined(Default::default()),
@@ -157,13 +158,14 @@ pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &Jo
 async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
     let (node, address) = (sender.node, &request.peer_address);
     crate::options::check_address("peer_address", address)?;
-    // `is_removed` covers a removal that is committed but not applied yet.
+    // Also check `core.is_removed`, which detects a removal that is committed but not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));
     if !is_removed {
         let added = add_or_update_member(core, node, address, Some(sender.key)).await;
         return added.map(|()| MemberStatus::Member);
     }
-    // A deposed leader that does not know it yet may have missed that the node was added.
+    // Confirm leadership before telling the sender that it was removed. This node may have lost leadership without noticing, and a newer
+    // leader may have added the sender to the cluster.
     let confirmed = reads::confirm_leadership(core).await;
     confirmed.map_err(|_| RaftError::NotLeader { leader: core.leader() })?;
     if core.refusal_log.should_log(node) {
@@ -173,7 +175,8 @@ async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) ->
     Ok(MemberStatus::Removed)
 }
 
-/// Adds the node, or updates its address. The node must answer at this address under its own id, and with its key if that is known.
+/// Adds a node to the membership, or updates its address. First checks that the node at `peer_address` has the expected id, and also the
+/// expected `key` if a key is given.
 pub(crate) async fn add_or_update_member(
     core: &RaftGroup,
     node: u64,
@@ -201,7 +204,7 @@ pub(crate) async fn add_or_update_member(
     commit_change(core, core.raft.change_membership(change, true)).await
 }
 
-/// Checks that the expected node answers at an address. With a wrong address, two nodes could vote as one.
+/// Checks that the expected node answers at an address. With a wrong address, two different nodes could vote under the same id.
 async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Result<MemberInfo, RaftError> {
     crate::options::check_address("peer_address", peer_address)?;
     let no = |why: String| RaftError::Membership(format!("{peer_address}: {why}"));
@@ -223,7 +226,7 @@ async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Resu
     })
 }
 
-/// Updates the membership when this node's name or address has changed. A node without messages from a leader also asks whether it is still
+/// Updates the membership when this node's name or address has changed. If this node hears from no leader, it also asks whether it is still
 /// a member, because a node that was removed while it was down is not notified.
 pub(crate) async fn maintain_membership(core: &RaftGroup) {
     let mut roles = core.roles.subscribe();
@@ -254,14 +257,14 @@ pub(crate) async fn maintain_membership(core: &RaftGroup) {
         }
         tokio::select! {
             () = tokio::time::sleep(if address_current { CONTACT_CHECK_INTERVAL } else { JOIN_RETRY_PAUSE }) => {}
-            // Another leader can accept the new address at once.
+            // Retry as soon as the leader changes, because the new leader may accept this node's new address.
             changed = roles.changed(), if !address_current => if changed.is_err() { return },
             () = core.stop.cancelled() => return,
         }
     }
 }
 
-/// Asks the other members in turn, until one of them or the leader it names has answered.
+/// Finds out whether this node is still a member. Asks the other members in turn, following redirects to the leader, until it gets a reply.
 async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> {
     let mut failures = Vec::new();
     for (_, addresses) in core.member_addresses().into_iter().filter(|(node, _)| *node != core.node) {
@@ -273,7 +276,7 @@ async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> 
     Err(failures.join("; "))
 }
 
-/// Changes the voters. With `retain`, those that lose their vote stay as learners; otherwise they are removed.
+/// Replaces the set of voters. If `retain` is true, former voters stay as learners. Otherwise they are removed.
 pub(crate) async fn change_voters(core: &RaftGroup, voters: &[NodeId], retain: bool) -> Result<(), RaftError> {
     let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
     let members = core.member_addresses();
@@ -301,10 +304,11 @@ pub(crate) async fn remove(core: &RaftGroup, node: NodeId) -> Result<(), RaftErr
 
 type ChangeResult = Result<ClientWriteResponse<TypeConfig>, CoreError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
-/// Waits until this leader has committed an entry of its own term.
+/// Waits until this leader has committed an entry in its own term.
 ///
-/// Before that, an earlier leader's change may still be committed instead of this one's. If they leave joint consensus to opposite sides,
-/// two disjoint quorums commit entries. openraft would refuse the change instead of waiting.
+/// Until then, a membership change is unsafe, because an earlier leader's change could still be committed instead. If the two changes each
+/// ended the joint consensus phase with a different set of voters, two disjoint quorums could both commit entries. openraft guards against
+/// this by rejecting the change, so this function waits first.
 async fn wait_for_first_commit(core: &RaftGroup) -> Result<(), RaftError> {
     let is_elected = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node.0 == core.node);
     let mut roles = core.roles.subscribe();
@@ -336,7 +340,8 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
     }
 }
 
-/// Asks the node at an address for its id and cluster. It refuses if `to` is neither 0 nor its id, and must have the key of that member.
+/// Asks the node at `address` for its node id and cluster. `to` is the expected node id, or 0 for any node. The call fails if the node has
+/// a different id, or lacks the key that the membership lists for `to`.
 pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
     let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
     let cluster = core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default();
@@ -351,7 +356,8 @@ pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Resu
     }
 }
 
-/// Returns why a call has failed. A refusal explains itself.
+/// Formats the status of a failed call. The code is omitted for a rejection (`FailedPrecondition`), because its message is
+/// self-explanatory.
 fn describe_status(status: &Status) -> String {
     match status.code() {
         Code::FailedPrecondition => status.message().to_owned(),

@@ -1,14 +1,16 @@
-//! The log position that each member has acknowledged to this leader. It distinguishes a log that went backwards from one that only lags.
+//! The log position that each member has acknowledged to this leader. With it, the leader can tell a member that has lost acknowledged
+//! entries from a member that only lags.
 //!
-//! A log goes backwards if its data folder is a copy or was restored from a backup. Raft assumes that this never happens: the leader would
-//! count on entries that no longer exist, or stop. So openraft does not see such a reply. The member is treated as unreachable, and a log
-//! line says to replace it. Positions acknowledged to earlier leaders are unknown, so their loss is not detected.
+//! A member can lose entries if its data folder is a copy or was restored from a backup. Raft assumes that this never happens: the leader
+//! would count on entries that no longer exist, or stop. So a reply that reveals such a loss is not passed to openraft. The member is
+//! treated as unreachable, and a logged message tells the operator to replace the member. Positions acknowledged to earlier leaders are
+//! unknown, so their loss is not detected.
 
 use crate::types::LogId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// By member: the leader's term, and the newest entry acknowledged in it.
+/// Maps each member to a leader term, and to the newest entry that the member acknowledged in that term.
 #[derive(Default)]
 pub(crate) struct AckedPositions {
     members: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
@@ -27,7 +29,8 @@ impl AckedPositions {
         }
     }
 
-    /// Whether a member that lacks the entry at `lacking` had acknowledged it to the leader of `term`.
+    /// Whether `member` has lost log data. This is true if it once acknowledged the entry at index `lacking` to the leader of `term`, but
+    /// no longer has that entry.
     pub(crate) fn has_lost_acked_entry(&self, member: u64, term: u64, lacking: LogId) -> bool {
         let members = self.members.lock();
         members.get(&member).is_some_and(|(known, matched)| *known == term && *matched >= Some(lacking))

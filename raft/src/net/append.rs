@@ -1,9 +1,9 @@
 //! The log stream to one follower: several appends in flight, replies in order.
 //!
 //! A follower gets a new commit index at most once in [`COMMIT_DELAY`], and so applies many entries together. When the commit index
-//! advances and there are no new entries, openraft produces an append without any, which under load would double the messages. So it is
-//! asked for its next append only when the log has new entries, or after the delay. A read on a follower does not wait for that: its quorum
-//! round carries the commit index.
+//! advances and there are no new entries, openraft produces an empty append. Under load, this would double the number of messages. So
+//! openraft is asked for its next append only when the log has new entries, or after the delay. A read on a follower is not slowed by the
+//! delay, because the read's quorum round carries the commit index.
 
 use super::peers::Client;
 use super::wire::{RpcError, status_to_rpc_error};
@@ -25,16 +25,18 @@ use tonic::Status;
 const IN_FLIGHT_MAX: usize = 32;
 /// Maximum size of the entries in flight to one follower. Limits the memory that a slow follower costs.
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Time for a follower to write one append. After it, the stream is opened again.
+/// How long to wait for a follower's reply to an append. After a timeout, the stream is reopened.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which the commit index is held back. Watchers on followers learn of a change that much later.
+/// How long the leader delays sending a new commit index to a follower. Clients that watch for changes through a follower see them with
+/// this extra delay.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
-/// The commit delay while entries arrive less than this far apart. It can be longer, because the next entry carries the index anyway.
+/// The delay that replaces `COMMIT_DELAY` under steady load. The load is steady while the gaps between entries are shorter than this value.
+/// A longer delay is acceptable then, because the next append carries the commit index anyway.
 const COMMIT_DELAY_UNDER_STEADY_LOAD: Duration = Duration::from_millis(40);
-/// Number of consecutive appends from which the load counts as steady. A single task causes fewer.
+/// The load counts as steady after this many appends in quick succession. Running a single task causes fewer appends than this.
 const APPENDS_FOR_STEADY_LOAD_MIN: u32 = 8;
 
-/// An append without a reply so far.
+/// An append request that was sent and has not been answered yet.
 struct InFlightAppend {
     previous: Option<LogId>,
     last: Option<LogId>,
@@ -43,7 +45,7 @@ struct InFlightAppend {
 }
 
 struct AppendStream<S, R> {
-    /// `None` once openraft has no more appends for this stream.
+    /// The source of append requests. It is `None` once openraft has no more requests for this stream.
     input: Option<S>,
     outbound: Option<mpsc::Sender<AppendRequest>>,
     inbound: R,
@@ -53,9 +55,9 @@ struct AppendStream<S, R> {
     log_end: watch::Receiver<u64>,
     /// Last entry that was sent.
     sent_end: Option<LogId>,
-    /// The commit index that appends carry, and since when.
+    /// The commit index that was last announced to the follower, and the time of that announcement.
     announced: Option<(Option<LogId>, Instant)>,
-    /// Number of appends with entries since the last pause, and the time of the last one.
+    /// Number of non-empty appends sent in quick succession, and the time of the latest such append.
     streak: (u32, Instant),
     /// Time of the last reply.
     replied_at: Instant,
@@ -64,8 +66,8 @@ struct AppendStream<S, R> {
 
 /// Opens the stream and returns the replies. `timeout` creates the error for a slow peer.
 ///
-/// Polling the replies drives the stream. Dropping them ends it and releases the input at once, which openraft needs before it opens the
-/// next one.
+/// Polling the replies drives the stream. Dropping the returned value ends the stream and releases `input` at once. openraft cannot open
+/// the next stream until `input` is released.
 pub(crate) async fn open_stream<'s, S, T>(
     mut client: Client,
     route: Route,
@@ -89,7 +91,8 @@ where
     let exchange = AppendStream::new(input, outbound, inbound, sent, log_end);
     Ok(stream::unfold((exchange, timeout), |(mut exchange, timeout)| async move {
         let item = exchange.next_reply(&timeout).await?;
-        // After any other reply than an acknowledgement, the follower has ended the stream and openraft opens a new one.
+        // Stop after any reply that is not an acknowledgement. The follower has then closed the stream, and openraft will open a new
+        // stream.
         exchange.ended = !matches!(item, Ok(Ok(_)));
         Some((item, (exchange, timeout)))
     }))
@@ -108,7 +111,7 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     R: Stream<Item = Result<AppendReply, Status>> + Unpin,
 {
-    /// Continues a stream whose first append, if there is one, is sent.
+    /// Creates the state for a stream that has just been opened. `first` is the append that was already sent, if any.
     fn new(
         input: S,
         outbound: mpsc::Sender<AppendRequest>,
@@ -174,7 +177,8 @@ where
             self.streak = (before.saturating_add(1), sent.at);
         }
         match self.announced {
-            // Another append follows when these entries are committed.
+            // Keep sending the previous commit index for now. The follower will still get the new index, because another append follows
+            // once these entries are committed.
             Some((commit, at))
                 if sent.at < at + self.commit_delay()
                     && request.leader_commit < sent.last
@@ -185,7 +189,8 @@ where
             _ => self.announced = Some((request.leader_commit, sent.at)),
         }
         let wire = wire::encode_append_request(None, &request);
-        // The channel holds all appends that may be in flight. If it is closed, the reply stream has ended.
+        // The channel is never full, because it has room for all in-flight appends. `try_send` therefore fails only if the stream has
+        // ended.
         if self.outbound.as_ref().is_some_and(|outbound| outbound.try_send(wire).is_ok()) {
             self.bytes += sent.bytes;
             self.sent_end = sent.last;

@@ -33,7 +33,7 @@ pub(crate) struct ClientFactory {
     pub(crate) counters: Arc<Counters>,
     /// Index of the last entry of this node's log.
     pub(crate) log_end: watch::Receiver<u64>,
-    /// Ends the streams of appends. openraft would wait for their replies, and keep the log open meanwhile.
+    /// Cancels the append streams at shutdown. Otherwise openraft would wait for outstanding replies, and keep the log open meanwhile.
     pub(crate) stop: CancellationToken,
 }
 
@@ -64,7 +64,8 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 }
 
 impl RaftClient {
-    /// Returns the connections and the route. The member may have moved since this client was created.
+    /// Returns the current connections to the target member, and the routing header. They are looked up on every call, because the member's
+    /// address may have changed since this client was created.
     fn peer_and_route(&self) -> Result<(PeerConnections, Route), RpcError> {
         let route = self.shared.peers.route(self.target);
         let route = route.ok_or_else(|| unreachable_error("this node belongs to no cluster yet"))?;
@@ -75,7 +76,7 @@ impl RaftClient {
         Ok((peer, route))
     }
 
-    /// Waits for a call, at most for `limit`, and records whether the member refused it.
+    /// Waits up to `limit` for a call to finish, and records whether the member rejected the call.
     async fn call_with_timeout<T>(
         &self,
         action: RPCTypes,
@@ -121,8 +122,8 @@ impl RaftClient {
 }
 
 impl Peers {
-    /// Returns a member's reply to an append. If the member lacks an entry that it had acknowledged to this leader, returns an error as if
-    /// it were unreachable.
+    /// Checks a member's reply to an append, and normally returns it unchanged. If the member lacks an entry that it has already
+    /// acknowledged to this leader, returns an "unreachable" error instead.
     fn check_append_result(
         &self,
         member: u64,
@@ -172,7 +173,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             if !self.heartbeat {
                 let (peer, route) = self.peer_and_route()?;
                 let limit = |limit| self.timeout_error(RPCTypes::AppendEntries, limit);
-                // All appends of one stream come from the same leader.
+                // Remember the term from the outgoing appends, to check the replies. A single value is enough, because all appends on a
+                // stream come from the same leader.
                 let term = Arc::new(AtomicU64::new(0));
                 let seen = term.clone();
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
@@ -232,7 +234,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         let wire = wire::encode_transfer_request(route, &request);
         let call =
             async { wire::decode_transfer_reply(peer.control.transfer_leader(wire).await?.into_inner(), &request) };
-        // The receiver waits for the rest of the log, up to its election timeout.
+        // Double the timeout, because the receiver may wait up to one election timeout for missing log entries before it replies.
         self.call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl() * 2, call).await
     }
 
@@ -252,7 +254,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         tokio::select! {
             closed = cancel => Err(closed.into()),
             reply = sent => {
-                // openraft retries without a word, and the reason can be a damaged file here or a full disk there.
+                // Log the error, because openraft retries silently. The cause can be a damaged file on this node, or a full disk on the
+                // receiver.
                 let vote = reply.inspect_err(|error| {
                     if self.shared.peers.unsent_snapshots.should_log(self.target) {
                         tracing::warn!(member = self.target, %error, "snapshot not sent, retrying");

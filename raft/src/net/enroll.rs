@@ -1,4 +1,5 @@
-//! `Enter`: gives the cluster key to nodes that do not have it. It is the only call that strangers can make.
+//! Serves the `Enter` call, which gives the cluster key to nodes that lack it. This is the only call that is open to nodes without a
+//! certificate from the cluster.
 
 use crate::core::{RaftGroup, not_leader_reply};
 use crate::membership::enroll::KeyHolder;
@@ -14,10 +15,12 @@ use tonic::{Request, Response, Status};
 pub(crate) const TOKEN_BYTES_MAX: usize = 1024;
 /// Maximum number of requests at a time.
 const CONCURRENT_ENROLLMENTS_MAX: usize = 8;
-/// Time for which a refused request keeps its place. So this node tries at most eight tokens a second.
+/// A rejected request keeps its concurrency permit for this long. With eight permits, an attacker can guess at most eight tokens per second
+/// on this node.
 const DELAY_AFTER_REFUSED_TOKEN: Duration = Duration::from_secs(1);
 
-/// The service for nodes without the cluster key. Like that for peers, it does not keep a stopped replica alive.
+/// The gRPC service for nodes that lack the cluster key. Like the peer service, it holds only a weak reference, so it does not keep a
+/// stopped replica alive.
 #[derive(Clone)]
 pub(crate) struct EnrollService {
     core: Weak<RaftGroup>,

@@ -18,12 +18,12 @@ use std::time::Duration;
 
 /// Maximum size of a peer message: one full log record, or a few small ones, plus the frame.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Flow control window of a stream; with the default of 64 KiB, every entry stalls.
+/// HTTP/2 flow control window per stream. The default of 64 KiB is so small that sending log entries would stall.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Flow control window of a connection.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// Maximum size of a frame. With its head it is just within the 64 KiB that TLS encrypts before it writes. With the default of 16 KiB, a
-/// large entry takes four times as many writes.
+/// Maximum size of an HTTP/2 frame. A frame and its header just fit into the 64 KiB that the TLS layer encrypts per write. With the default
+/// of 16 KiB, a large entry would take four times as many writes.
 pub(crate) const FRAME_BYTES_MAX: u32 = 60 * 1024;
 /// Connect timeout, including name resolution.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);

@@ -15,13 +15,13 @@ use tonic::transport::Error;
 
 pub(crate) type Client = PeerClient<Channel>;
 
-/// The connections to one member. Separate ones keep urgent messages from waiting behind large ones.
+/// The connections to one member. Each kind of traffic has its own connection, so that urgent messages do not wait behind large messages.
 #[derive(Clone)]
 pub(crate) struct PeerConnections {
     pub(crate) addresses: MemberInfo,
     /// Log entries.
     pub(crate) log: Client,
-    /// Votes, heartbeats, read indexes: small and urgent.
+    /// The client for small, urgent messages: votes, heartbeats and read index requests.
     pub(crate) control: Client,
     /// Snapshots.
     pub(crate) bulk: Client,
@@ -38,7 +38,7 @@ pub(crate) struct Peers {
     pub(crate) acked: AckedPositions,
     /// Members that refuse this node's messages.
     pub(crate) refusals: Refusals,
-    /// Members to which a snapshot could not be sent.
+    /// Rate-limits warnings about failed snapshot transfers, per member.
     pub(crate) unsent_snapshots: LogRateLimiter,
 }
 
@@ -74,16 +74,16 @@ impl Peers {
         let _ = self.cluster.set(cluster);
     }
 
-    /// Returns the route of a message to `to`; `None` before this node belongs to a cluster.
+    /// Returns the routing header for a message to node `to`. Returns `None` if this node does not belong to a cluster yet.
     pub(crate) fn route(&self, to: u64) -> Option<Route> {
         let cluster = self.cluster()?;
         Some(Route { cluster: cluster.to_vec().into(), from: self.me, to, group: self.group })
     }
 
-    /// Returns the connections to a member. They are replaced when its address or key has changed.
+    /// Returns the connections to a member. Opens new connections if the member's address or key has changed.
     ///
     /// # Errors
-    /// The address is invalid. Addresses are checked before they enter a membership.
+    /// Fails if the address is invalid. This is not expected, because addresses are checked before they are added to the membership.
     pub(crate) fn connect(&self, node: u64, addresses: &MemberInfo) -> Result<PeerConnections, Error> {
         let mut peers = self.peers.lock();
         if let Some(peer) = peers
@@ -102,7 +102,7 @@ impl Peers {
     /// Returns a client for an address, with this protocol's limits. It connects on first use. See [`Network::connect`] for `key`.
     ///
     /// # Errors
-    /// The address is invalid.
+    /// Fails if the address is invalid.
     pub(crate) fn dial(&self, address: &str, key: Option<KeyHash>) -> Result<Client, Error> {
         Ok(PeerClient::new(self.network.connect(address, key)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -1,5 +1,7 @@
-//! Members that refuse this node's messages, because one of the two was started with another node's data folder or address. openraft
-//! retries forever, so repeated log lines are suppressed.
+//! Tracks the members that reject this node's messages.
+//!
+//! This happens if either side was started with another node's data folder or address. openraft retries forever, so repeated log lines are
+//! suppressed.
 
 use crate::types::MemberInfo;
 use parking_lot::Mutex;
@@ -10,12 +12,12 @@ use tokio::time::Instant;
 
 /// Time before a log line about the same node is repeated.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Time before a log line about strangers at the same address is repeated.
+/// Minimum interval between log lines about unknown callers from the same IP address.
 pub(crate) const UNKNOWN_PEER_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of nodes remembered. Senders choose the ids on the wire, so there may be any number of them.
+/// Maximum number of senders to remember. A limit is needed because a sender can put arbitrary node ids into its messages.
 const SENDERS_MAX: usize = 64;
 
-/// The reason of each member that refuses this node, by node id.
+/// Records why members reject this node's messages, keyed by the member's node id.
 #[derive(Default)]
 pub(crate) struct Refusals {
     known: Mutex<BTreeMap<u64, String>>,
@@ -47,7 +49,7 @@ impl Refusals {
     }
 }
 
-/// Time for which a restarted removed node is remembered.
+/// How long to remember that a removed node was started again.
 const REMOVED_NODE_RETENTION: Duration = Duration::from_secs(3600);
 
 /// Removed nodes that were started again, with their address and the time of their last request.
@@ -63,7 +65,7 @@ impl RestartedRemovedNodes {
         }
     }
 
-    /// Returns the nodes of the last hour.
+    /// Returns the id and address of each removed node that sent a request within the last hour.
     pub(crate) fn list(&self) -> Vec<(NodeId, String)> {
         let known = self.0.lock();
         let recent = known.iter().filter(|(_, (_, at))| at.elapsed() < REMOVED_NODE_RETENTION);
@@ -71,7 +73,7 @@ impl RestartedRemovedNodes {
     }
 }
 
-/// Suppresses repeated log lines: one per subject and interval.
+/// Suppresses repeated log lines. It allows one line per subject in each `interval`.
 pub(crate) struct LogRateLimiter<T = u64> {
     interval: Duration,
     logged: Mutex<BTreeMap<T, Instant>>,

@@ -1,10 +1,11 @@
-//! Who may send messages to this node.
+//! Decides who may send peer messages to this node.
 //!
-//! A member is recognized by its number and its key, as the membership says. Any other node needs a certificate of the cluster: it may want
-//! to join, or this node lags behind and does not know it yet. The latter must not be refused, or this node could never catch up with a
-//! leader that joined later, and would deny its vote to the only one who can lead.
+//! A member is recognized by the node id and key that the membership lists. Any other node needs a certificate issued by the cluster. Such
+//! a node either wants to join, or is a new member that this node does not know yet because its log is behind. A new member must not be
+//! rejected. Otherwise this node could never catch up with a leader that joined later, and might deny its vote to the only node that can
+//! lead.
 //!
-//! A removed member still has such a certificate. It can only ask whether it is a member.
+//! A removed member still has a cluster certificate, but may only ask whether it is a member.
 
 use crate::core::RaftGroup;
 use crate::transport::RemoteEnd;
@@ -13,7 +14,7 @@ use std::sync::{Arc, Weak};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Refuses the calls of strangers before their messages are read.
+/// Rejects calls from unauthenticated peers before their messages are read.
 #[derive(Clone)]
 pub(crate) struct PeerAuthInterceptor(Weak<RaftGroup>);
 
@@ -40,7 +41,8 @@ pub(crate) fn request_remote<T>(request: &Request<T>) -> Result<RemoteEnd, Statu
     remote.ok_or_else(|| Status::internal("the network does not say who sent the request"))
 }
 
-/// Checks that a message comes from the node that has opened the connection, and that this node still may send messages.
+/// Checks that the claimed sender `from` is the node that opened the connection, and that this sender has not been removed from the
+/// cluster.
 pub(crate) fn check_member(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> Result<(), Status> {
     let peer = check_sender(core, remote, from)?;
     if core.was_removed(peer.node) {
@@ -50,7 +52,7 @@ pub(crate) fn check_member(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> R
     Ok(())
 }
 
-/// As [`check_member`], also for removed members.
+/// Like [`check_member`], but also accepts a sender that was removed from the cluster.
 pub(crate) fn check_sender(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> Result<Peer, Status> {
     let peer = authenticate_peer(core, Some(remote)).map_err(|why| refuse_and_close(core, Some(remote), why))?;
     if peer.node != from {
@@ -64,7 +66,7 @@ pub(crate) fn check_sender(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> R
     Ok(peer)
 }
 
-/// Returns the node that has opened a connection, or why it may not send messages.
+/// Returns the node that opened a connection. If that node is not allowed to send messages, the error says why.
 fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
     let Some(peer) = remote.and_then(RemoteEnd::peer) else {
         return Err("the sender has shown no node's certificate".to_owned());
@@ -82,7 +84,7 @@ fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Pee
     }
 }
 
-/// Returns the refusal of a message, and closes the connection.
+/// Closes the connection, and returns the error status that rejects the message.
 fn refuse_and_close(core: &RaftGroup, remote: Option<&RemoteEnd>, why: String) -> Status {
     core.board.counters.peer_refused.add(1);
     let address = remote.and_then(RemoteEnd::address);

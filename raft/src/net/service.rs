@@ -1,4 +1,5 @@
-//! The gRPC service for peers. Every call is checked for its sender and its receiver. Invalid input ends only that call or stream.
+//! The gRPC service that other nodes (peers) call. It checks the sender and the intended receiver of every call. Invalid input ends only
+//! the call or stream that carried it.
 
 use super::senders::{check_member, check_sender, request_remote};
 use super::{CALL_TIMEOUT, snapshot, wire};
@@ -36,11 +37,12 @@ pub(crate) struct Service {
     receiving: Arc<Semaphore>,
 }
 
-/// Advice when a message reaches the wrong node. Only an operator knows which of the two is misplaced.
+/// Advice in the error for a message that reached the wrong node. It covers both sender and receiver, because only an operator knows which
+/// node is misconfigured.
 const WRONG_NODE_ADVICE: &str = "one of the two nodes was started with the data folder or address of another: stop it, and start it \
      with its own folder, or with an empty one and --join";
 
-/// Time for which a heartbeat waits for this node's disk.
+/// Maximum time that the reply to a heartbeat waits for this node's disk.
 const HEARTBEAT_DISK_WAIT_MAX: Duration = Duration::from_millis(10);
 
 type Replies = Pin<Box<dyn Stream<Item = Result<AppendReply, Status>> + Send>>;
@@ -96,7 +98,7 @@ fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Rou
             core.node,
             hex(&cluster),
             route.from,
-            // A cluster id has 16 bytes; the rest could be anything.
+            // Show only 16 bytes, the length of a valid cluster id, because the sender may have sent arbitrary data.
             hex(route.cluster.get(..16).unwrap_or(&route.cluster))
         ));
     }
@@ -155,12 +157,12 @@ impl peer::peer_server::Peer for Service {
         core.leader_contacts.fetch_add(1, Ordering::Relaxed);
         core.timers.record_leader_contact(&append.vote);
         let (leader, known, is_heartbeat) = (append.vote, append.prev_log_id, append.entries.is_empty());
-        // Sent as a stream of one append, because only the stream API reports the position of a conflict.
+        // Pass the request to openraft as a stream with one item, because only its stream API reports the position of a log conflict.
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
         let reply = match tokio::time::timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
-            // openraft does not answer while it waits for the disk itself. A heartbeat claims only that this node has voted for no other
-            // leader, and has an entry that it acknowledged before.
+            // Answer the heartbeat here, because openraft does not reply while it waits for the disk. This is safe, because the reply
+            // claims only two things: this node has voted for no other leader, and it has an entry that it already acknowledged.
             Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
                 return Ok(Response::new(wire::encode_append_reply(&Ok(known))));
             }
@@ -180,7 +182,8 @@ impl peer::peer_server::Peer for Service {
         if !is_transfer && core.timers.has_leader() {
             return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(&core))));
         }
-        // Marking the request as a transfer makes openraft ignore its own, longer lease. It has no other effect.
+        // Mark the request as a leadership transfer, so that openraft ignores its own leader lease, which is longer than the lease checked
+        // above. The mark has no other effect.
         request.leadership_transfer_from = core.timers.vote();
         let reply = core.raft.vote(request).await.map_err(|e| Status::unavailable(format!("consensus: {e}")))?;
         Ok(Response::new(wire::encode_vote_reply(&reply)))
@@ -222,7 +225,7 @@ impl peer::peer_server::Peer for Service {
         let (core, _) = self.accept(request, |request| &request.route)?;
         let outcome = match reads::read_index_for_peer(&core).await {
             Ok(index) => {
-                // Only the index matters: up to a committed index, all nodes apply the same entries.
+                // The term need not be exact. Only the index matters, because all nodes apply the same entries up to a committed index.
                 let last = index.map(|index| peer::Position { term: core.roles.borrow().term, index });
                 Outcome::Read(peer::Accepted { last })
             }
@@ -237,7 +240,7 @@ impl peer::peer_server::Peer for Service {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
         let route = check_receiver(&core, request.route.as_ref())?;
-        // A removed member asks whether it still is one.
+        // The sender need not be a member, because a removed node uses this call to ask whether it is still a member.
         let sender = check_sender(&core, &remote, route.from)?;
         Ok(Response::new(join::handle_request(&core, &sender, &request).await))
     }
@@ -272,7 +275,8 @@ async fn append_stream(core: Arc<RaftGroup>, remote: RemoteEnd, inbound: Streami
     Box::pin(replies.chain(final_error).take_until(stop))
 }
 
-/// Returns the next append. The first message has the route, and names the `sender` of all.
+/// Returns the next append request from the stream. Only the first message carries the route, so its node id is saved in `sender` for the
+/// later messages.
 async fn next_append(
     core: &Weak<RaftGroup>,
     remote: &RemoteEnd,
@@ -287,7 +291,7 @@ async fn next_append(
         Some(from) => from,
         None => check_receiver(&core, request.route.as_ref())?.from,
     };
-    // For each message, as the sender may be removed meanwhile.
+    // Check membership for every message, because the sender may be removed from the cluster while the stream is open.
     check_member(&core, remote, from)?;
     *sender = Some(from);
     core.leader_contacts.fetch_add(1, Ordering::Relaxed);
@@ -297,7 +301,8 @@ async fn next_append(
     Ok(Some(append))
 }
 
-/// Waits until at most [`UNAPPLIED_BYTES_MAX`] are left to apply. Uncommitted entries do not count: they may need the next append.
+/// Waits until at most [`UNAPPLIED_BYTES_MAX`] bytes of committed entries are left to apply. Uncommitted entries do not count, because they
+/// may not be committed until the next append request is processed.
 async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
     let (sizes, mut applied) = (core.log.sizes(), core.board.applied.subscribe());
     let committed = core.log_store.committed().map_or(0, |at| at.index);
@@ -321,7 +326,7 @@ async fn receive_snapshot(
     let vote = wire::decode_ballot(head.ballot.as_ref())?;
     let own = core.raft.server_metrics().borrow_watched().vote;
     if own > vote {
-        // An old leader learns of the newer vote before it sends the whole snapshot.
+        // The sender is an outdated leader. Reply with the newer vote now, so that it does not send the whole snapshot in vain.
         return Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&own)) });
     }
     let manifest = snapshot::decode_manifest(&head)?;

@@ -15,12 +15,12 @@ use tonic::{Status, Streaming};
 
 /// Maximum chunk size.
 pub(crate) const CHUNK_BYTES: usize = 512 * 1024;
-/// Maximum rate of a transfer. At full speed it delays the log of both nodes. Much slower, the snapshot could be outdated before it is
-/// installed.
+/// Maximum rate of a snapshot transfer. An unlimited transfer would delay log writes on both nodes. With a much lower limit, the snapshot
+/// could be outdated before it is installed.
 const BYTES_PER_SECOND: u32 = 128 << 20;
-/// Chunks read ahead of the network.
+/// Number of chunks that may be read from disk before the network is ready to send them.
 const READ_AHEAD_CHUNKS: usize = 4;
-/// Time without a chunk after which the sender or receiver is treated as gone.
+/// If no chunk is transferred for this long, the other end of the transfer is treated as gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for the receiver to hash, sync and install the snapshot after the last chunk. This runs at disk speed, and the tables have a few
 /// GiB at most.
@@ -53,7 +53,7 @@ pub(crate) async fn send(
             result = &mut feed, if !fed => match result {
                 Ok(()) => fed = true,
                 Err(SendPartsError::Stalled) => return Err(timeout(STALL_TIMEOUT)),
-                // The result of the call will tell why the receiver stopped reading.
+                // The receiver has stopped reading the snapshot. Keep waiting for `call`, whose result gives the reason.
                 Err(SendPartsError::Closed) => fed = true,
                 Err(SendPartsError::Read(why)) => return Err(RPCError::Network(NetworkError::from_string(why))),
             },
@@ -119,7 +119,7 @@ pub(crate) async fn next_part(inbound: &mut Streaming<SnapshotPart>) -> Result<O
     }
 }
 
-/// Receives and checks all chunks of a snapshot, after its head.
+/// Receives and checks all chunks of a snapshot. The caller has already read the stream's first message, the head.
 pub(crate) async fn receive(
     snapshots: &Arc<dyn Snapshots>,
     manifest: Manifest,
@@ -139,7 +139,8 @@ pub(crate) async fn receive(
     run_blocking(move || writer.finish()).await
 }
 
-/// Runs blocking work on its own thread. Errors refuse the transfer and are not fatal: no data of this node was changed yet.
+/// Runs blocking work on its own thread. An error aborts the snapshot transfer but does not stop the node, because the node's data has not
+/// been changed yet.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Status> {

@@ -10,7 +10,7 @@ use sched_proto::peer;
 use sched_trust::KeyHash;
 use tonic::{Code, Status};
 
-/// Every record fits into a message, with room for the rest of an append.
+/// Asserts that the largest log record fits into one message, with room for the other fields of an append request.
 const _: () = assert!(ENTRY_RECORD_BYTES_MAX + 1024 * 1024 < super::MESSAGE_BYTES_MAX);
 
 /// Maximum number of entries in one append: far more than openraft sends.
@@ -19,7 +19,7 @@ const APPEND_ENTRIES_MAX: usize = 4096;
 pub(crate) type StreamAppendResult = Result<Option<LogId>, AppendError<TypeConfig>>;
 pub(crate) type TransferLeaderResult = Result<(), TransferLeaderError<TypeConfig>>;
 
-/// Returns the key of the node that has answered.
+/// Returns the public key hash of the node that sent `reply`.
 pub(crate) fn decode_key_hash(reply: &peer::HelloReply) -> Option<KeyHash> {
     <[u8; 32]>::try_from(&reply.key[..]).ok().map(KeyHash)
 }
@@ -212,7 +212,8 @@ pub(crate) fn unreachable_error(why: impl ToString) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(why))
 }
 
-/// Maps a status to openraft's reaction: back off if the peer is down or refuses this node, otherwise retry at once.
+/// Converts a gRPC status to an openraft error. If the peer is down or rejects this node, the returned error makes openraft back off.
+/// Otherwise openraft retries at once.
 pub(crate) fn status_to_rpc_error(status: &Status) -> RpcError {
     let text = format!("{}: {}", status.code(), status.message());
     match status.code() {

@@ -1,24 +1,25 @@
-//! Fair queuing: start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996).
+//! Start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996).
 //!
-//! Items are ordered by a virtual time that advances as items are taken. A new item starts at the current virtual time, or where the last
-//! item of its flow finishes if that is later, and lasts as long as its cost. So a flow with few items is served next, a flow with many
-//! waits behind its own items, and each flow keeps its order. With one flow, this is a plain FIFO queue.
+//! Each item belongs to a *flow*, such as the commands of one client. Items are ordered by their start in a virtual time, which advances as
+//! items are taken. A new item starts at the current virtual time or when the previous item of its flow finishes, whichever is later. It
+//! finishes at its start plus its cost. So a flow with few items is served next, a flow with many items waits behind its own backlog, and
+//! each flow keeps its order. With one flow, this is a plain FIFO queue.
 //!
-//! A flow that has had no more than its share is *sparse*, as in FQ-CoDel (RFC 8290). Its item starts at the current virtual time, before
-//! all others that start then. So the head of the queue shows whether a sparse flow is waiting.
+//! A flow that has used no more than its fair share is *sparse*, as in FQ-CoDel (RFC 8290). Its item starts at the current virtual time,
+//! and goes before the items of busy flows with the same start. So the head of the queue shows whether a sparse flow is waiting.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
-/// Idle flows to remember. There must be more than can have commands in flight at once: a flow forgotten too early is served again and
-/// again as if it had had nothing, and the others wait for it.
+/// Maximum number of idle flows (flows with no queued item) to remember. It must exceed the number of flows that can have commands in
+/// flight at once. A flow that is forgotten too early counts as new, so it is served first again and again while other flows wait.
 const IDLE_FLOWS_MAX: usize = 16 * 1024;
 
-/// A fair queue of items `T`, each of a flow `K`.
+/// A queue of items `T` that serves all flows fairly. A flow consists of the items that share a key `K`.
 pub struct FairQueue<K, T> {
     waiting: BTreeMap<QueuePosition, QueuedItem<K, T>>,
     flows: HashMap<K, Flow>,
-    /// Start time of the item taken last.
+    /// Virtual start time of the item that was most recently taken from the queue.
     virtual_time: u64,
     /// Orders items with the same start time: first come, first served.
     sequence: u64,
@@ -28,7 +29,7 @@ pub struct FairQueue<K, T> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct QueuePosition {
     start: u64,
-    /// Sparse flows come first.
+    /// Whether the item's flow has used more than its fair share. Such items sort last among items with the same `start`.
     is_busy: bool,
     sequence: u64,
 }
@@ -45,9 +46,9 @@ struct QueuedItem<K, T> {
 
 #[derive(Default)]
 struct Flow {
-    /// The virtual time at which its last item finishes.
+    /// The virtual time at which the flow's last item finishes.
     finish: u64,
-    /// Total cost of its queued items.
+    /// Total cost of the flow's queued items.
     waiting: u64,
 }
 
@@ -68,7 +69,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         self.flows.get(&flow).map_or(0, |flow| flow.waiting)
     }
 
-    /// Adds an item. The ticket can withdraw it.
+    /// Adds an item, and returns a ticket with which the caller can withdraw the item.
     pub fn push(&mut self, flow: K, cost: u64, value: T) -> Ticket {
         let entry = self.flows.entry(flow).or_default();
         let start = self.virtual_time.max(entry.finish);
@@ -81,7 +82,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         Ticket(place)
     }
 
-    /// Removes an item if it is still queued. If it was the last of its flow, its cost no longer counts.
+    /// Removes an item if it is still queued. If it was the newest item in its flow, its cost no longer counts against the flow's fair
+    /// share.
     pub fn withdraw(&mut self, ticket: Ticket) -> Option<T> {
         let gone = self.waiting.remove(&ticket.0)?;
         if let Some(flow) = self.flows.get_mut(&gone.flow) {
@@ -98,7 +100,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         self.waiting.first_key_value().map(|(_, next)| &next.value)
     }
 
-    /// Returns the next item if its flow is sparse. If there is any item of a sparse flow, one of them is next.
+    /// Returns the next item if its flow is sparse, that is, within its fair share. Checking the head of the queue is enough, because items
+    /// of sparse flows always sort first.
     pub fn peek_if_within_fair_share(&self) -> Option<&T> {
         let (place, next) = self.waiting.first_key_value()?;
         (!place.is_busy).then_some(&next.value)
@@ -112,7 +115,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
             flow.waiting -= next.cost;
         }
         if self.waiting.is_empty() {
-            // No caller waits, so the history can go. This also keeps the virtual time from overflowing.
+            // Forget the past usage of all flows, because nobody is waiting. The reset also keeps the virtual time from overflowing.
             self.flows.clear();
             self.virtual_time = 0;
         } else if self.flows.len() > self.flows_max() {
@@ -125,7 +128,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         2 * self.waiting.len() + IDLE_FLOWS_MAX
     }
 
-    /// Forgets idle flows that have had no more than their share; if too many remain, all idle flows.
+    /// Forgets the idle flows that have used no more than their fair share. If too many flows remain after that, it forgets all idle flows.
     fn evict_idle_flows(&mut self) {
         let virtual_time = self.virtual_time;
         self.flows.retain(|_, flow| flow.waiting > 0 || flow.finish > virtual_time);
@@ -136,7 +139,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
 
     /// Removes all items, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = T> + use<K, T> {
-        // The sequence continues, so that a ticket never matches a later item.
+        // Do not reset `sequence`, so that an old ticket never matches a later item.
         self.flows.clear();
         std::mem::take(&mut self.waiting).into_values().map(|next| next.value)
     }

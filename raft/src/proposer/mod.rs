@@ -1,15 +1,15 @@
 //! Group commit: packs the waiting commands of all callers into log entries, so that many commands share one synced write and one quorum
 //! round.
 //!
-//! There is no batching delay. While fewer entries than allowed are in flight, everything that waits is proposed at once; otherwise the
-//! next group fills up. So a single command is not delayed, and groups grow with the load. Callers that are ready to run at the same time
-//! share an entry, because each entry costs all nodes much more than each command. For the same reason, commands that nobody waits for
-//! can ride in the next entry ([`crate::Replica::propose_within_delay`]).
+//! There is no batching delay. If the limit on in-flight entries is not reached, all waiting commands are proposed immediately. Otherwise
+//! they accumulate for the next entry. So a single command is not delayed, and groups grow with the load. Callers that are ready to run at
+//! the same time share an entry, because an extra entry costs every node much more than an extra command does. For the same reason,
+//! commands that nobody waits for can be delayed until the next entry is proposed anyway ([`crate::Replica::propose_within_delay`]).
 //!
-//! Clients share the proposer by fair queuing: see [`fair`]. That alone would change little, because one group takes in everything that a
-//! few hundred callers have waiting. So the number of client commands in flight is limited too, and with it the work ahead of a new
-//! command. While clients with many commands keep this limit reached, those of sparse clients follow at once, in small entries of their
-//! own.
+//! Clients share the proposer by fair queuing: see [`fair`]. Fair queuing alone would have little effect, because a single group has room
+//! for all waiting commands from a few hundred callers. So the number of client commands in flight is limited too, which bounds the work
+//! ahead of a new command. While busy clients use up this limit, commands from clients within their fair share are still proposed at once,
+//! in small separate entries.
 
 mod fair;
 mod queue;
@@ -34,7 +34,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// Maximum size of a command. Half a record leaves room for the rest of the entry.
+/// Maximum size of a command. It is half the maximum size of a log record, which leaves room for the rest of the log entry.
 pub(crate) const COMMAND_BYTES_MAX: usize = sched_core::limits::RECORD_BYTES_MAX / 2;
 
 fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, error: &ProposeError) {
@@ -57,7 +57,7 @@ pub(crate) async fn propose(
     let mut answers = Vec::with_capacity(items.len());
     let part_items_max = match lane {
         ProposalSource::Internal | ProposalSource::Rider => ENTRY_COMMANDS_MAX,
-        // Half of the in-flight limit, so that one call does not fill it.
+        // Limit each part to half of `in_flight_items_max`, so that a single client call does not use up that limit.
         ProposalSource::Client(_) => (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX),
     };
     // Queue all parts before waiting for the first, so that they end up in adjacent entries.
@@ -83,8 +83,8 @@ pub(crate) async fn propose(
     answers
 }
 
-/// Splits a caller's commands into parts of at most `part_items_max` that each fit one entry. A command too large for any entry gets its
-/// own part.
+/// Splits a caller's commands into parts that each have at most `part_items_max` commands and fit into one log entry. A command too large
+/// for any entry gets its own part.
 ///
 /// Commands are encoded here, in the callers' tasks; the proposer only concatenates them.
 fn split_into_parts(items: Vec<CommandWithOrigin>, part_items_max: usize) -> Vec<(Vec<EncodedItem>, usize)> {
@@ -141,7 +141,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
         let Some(group) = wait_refusing_on_leadership_loss(&core, &mut roles, core.queue.next_group()).await else {
             break;
         };
-        // Read as late as possible. `apply` makes sure that time never runs backwards.
+        // Read the clock as late as possible. `apply` makes sure that time never runs backwards.
         let stamp = (core.options.clock)();
         let in_flight = InFlightEntry {
             core: core.clone(),
@@ -169,8 +169,8 @@ impl Drop for InFlightEntry {
     }
 }
 
-/// Waits for `wait`, and meanwhile rejects the queue whenever this node loses leadership, as the entries in flight may then never complete.
-/// Returns `None` when the replica stops.
+/// Awaits the future `wait`. If this node loses leadership meanwhile, all queued proposals are rejected, because the entries in flight
+/// ahead of them may never complete. Returns `None` when the replica stops.
 async fn wait_refusing_on_leadership_loss<T>(
     core: &RaftGroup,
     roles: &mut watch::Receiver<Role>,
@@ -200,7 +200,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
     let commands = EncodedCommands(codec::encode_entry(leader.term(), stamp, &items).into());
     drop(items);
     core.board.counters.proposed_entries.add(1);
-    // If the callback is dropped without a call, its senders are too, and the callers report an unknown outcome.
+    // If the callback is dropped without being called, the reply channels in `callers` close, and the callers report an unknown outcome.
     let answered = ProposalCallback::new({
         let core = core.clone();
         move |outcome| {
@@ -235,13 +235,14 @@ fn answer_callers(
     };
     let expected: usize = callers.iter().map(|(items, _)| items).sum();
     if replies.len() != expected {
-        // Should not happen, as apply answers each item of an entry. If it does, no caller may get another's reply.
+        // This should not happen, because `apply` returns one reply per command. Report an unknown outcome, so that no caller gets a reply
+        // meant for another caller.
         return answer_with_unknown_outcome(core, callers, "the answer was lost");
     }
     let mut replies = replies.into_iter();
     for (items, reply) in callers {
         let answers = replies.by_ref().take(items).map(|reply| reply.map_err(ProposeError::from));
-        // The caller may have given up.
+        // Ignore a send error, because the caller may have stopped waiting.
         let _ = reply.send(answers.collect());
     }
 }

@@ -1,4 +1,4 @@
-//! The proposal queue: one lane for the leader's own commands, one for those of clients.
+//! The proposal queue. It has one lane for the leader's own commands and one lane for client commands.
 
 use super::fair::{FairQueue, Ticket};
 use crate::error::ProposeError;
@@ -9,21 +9,23 @@ use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 use sched_core::tables::codec::EncodedItem;
 use tokio::sync::{Notify, oneshot};
 
-/// Delay before a retry when the queue is full: the time of some tens of entries.
+/// Delay that a caller should wait before it retries when the queue is full. It is about the time needed to commit a few dozen entries.
 pub(super) const RETRY_AFTER_MS: u64 = 100;
-/// One part in this many of an entry is reserved for clients when both lanes have commands.
+/// If both the leader and clients have commands queued, 1/n of each log entry is reserved for client commands, where n is this number.
 const CLIENT_SHARE_DIVISOR: usize = 4;
-/// Fair queuing counts this many bytes of a command as one more command.
+/// Number of bytes that cost as much as one command. Fair queuing uses it to charge extra for large commands.
 const BYTES_PER_COST_UNIT: usize = 2048;
-/// Maximum number of commands of sparse clients in an entry that exceeds the in-flight limit. So this entry hardly delays the next one.
+/// Commands from clients that are within their fair share may bypass the in-flight limit. This is the maximum number of such commands per
+/// log entry. It is small, so that such an entry hardly delays the next entry.
 const LOW_TRAFFIC_CLIENT_COMMANDS_MAX: usize = 64;
 
 /// The source of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ProposalSource {
-    /// The leader's duties.
+    /// One of the leader's background tasks (its duties).
     Internal,
-    /// The leader's duties, for commands that wait for the next entry instead of causing one.
+    /// One of the leader's background tasks (its duties), proposing commands that are not urgent. Such commands do not trigger a log entry,
+    /// but join the next entry that is proposed anyway.
     Rider,
     /// A client.
     Client(CommandOrigin),
@@ -48,14 +50,15 @@ struct PerSourceQueue {
 struct SourceQueues {
     internal: PerSourceQueue,
     clients: PerSourceQueue,
-    /// Client commands proposed and not yet applied, except for those of [`SourceQueues::take_low_traffic_client_commands`].
+    /// Number of client commands proposed and not yet applied. Commands taken by [`SourceQueues::take_low_traffic_client_commands`] are not
+    /// counted.
     in_flight: usize,
-    /// The last entry had no room for the next client proposal, so clients go first into the next entry.
+    /// Whether client commands go first into the next log entry. Set if the previous entry had no room for a waiting client proposal.
     clients_first: bool,
     closed: bool,
 }
 
-/// The proposal queue. Each lane has its own limits.
+/// The proposal queue. Its size limits apply separately to the leader's commands and to client commands.
 pub(crate) struct Queue {
     lanes: Mutex<SourceQueues>,
     wake: Notify,
@@ -81,7 +84,7 @@ impl Queue {
         lanes.internal.items + lanes.clients.items
     }
 
-    /// Adds a proposal. It waits for the next entry.
+    /// Queues a proposal for the next log entry, without waking the proposer.
     pub(super) fn push(&self, lane: ProposalSource, proposal: Proposal) -> Result<Ticket, ProposeError> {
         let mut lanes = self.lanes.lock();
         if lanes.closed {
@@ -93,7 +96,8 @@ impl Queue {
         };
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
         let full = items > self.items_max || bytes > self.bytes_max;
-        // An origin may queue at most as much as remains free for others, so that there is always room for another one.
+        // Reject a client whose queued proposals already take more space than would remain free. This always leaves room for another
+        // client.
         let room =
             (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
         let greedy = matches!(lane, ProposalSource::Client(_)) && queue.proposals.queued_cost(origin) > room as u64;
@@ -106,10 +110,11 @@ impl Queue {
         Ok(queue.proposals.push(origin, proposal.cost(), proposal))
     }
 
-    /// Wakes the proposer after a [`push`](Self::push), unless the commands are riders.
+    /// Wakes the proposer after a [`push`](Self::push), unless the source is `Rider`, whose commands wait for the next log entry.
     ///
-    /// The proposer has its own thread, and would make an entry for the first of many clients. So a client lets the other tasks of its
-    /// thread run first. A lone client is not delayed: it has no other command in flight.
+    /// For a client's command, this function first yields, so that the other async tasks on this thread can queue their commands too.
+    /// Otherwise the proposer, which has its own thread, would create an entry for the first client alone. If no client command is in
+    /// flight, the function does not yield, so a lone client is not delayed.
     pub(super) async fn notify_proposer(&self, lane: ProposalSource) {
         match lane {
             ProposalSource::Rider => return,
@@ -119,14 +124,14 @@ impl Queue {
         self.flush();
     }
 
-    /// Proposes the commands that wait for an entry, if there are any.
+    /// Wakes the proposer if any commands are queued.
     pub(crate) fn flush(&self) {
         if self.queued_items() > 0 {
             self.wake.notify_one();
         }
     }
 
-    /// Removes a proposal from the queue. Returns whether it was still there, and will thus never be proposed.
+    /// Removes a proposal from the queue. Returns true if it was still queued, in which case it will never be proposed.
     pub(super) fn withdraw(&self, lane: ProposalSource, ticket: Ticket) -> bool {
         let mut lanes = self.lanes.lock();
         let queue = match lane {
@@ -141,7 +146,7 @@ impl Queue {
         true
     }
 
-    /// Waits until commands are announced, and takes them.
+    /// Waits until the proposer is woken with commands queued, and takes the commands for the next log entry.
     pub(super) async fn next_group(&self) -> ProposalGroup {
         loop {
             self.wake.notified().await;
@@ -152,7 +157,7 @@ impl Queue {
         }
     }
 
-    /// Takes as many commands as fit into one entry, and drops those whose callers have given up.
+    /// Takes as many commands as fit into one log entry. Drops commands whose callers have stopped waiting.
     fn take_group(&self) -> ProposalGroup {
         let mut lanes = self.lanes.lock();
         let mut group = ProposalGroup::default();
@@ -163,7 +168,8 @@ impl Queue {
         let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
         lanes.internal.move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
         let had_clients = lanes.take_client_commands(&mut group, self.in_flight_max);
-        // Without this, a proposal larger than the clients' share would never be taken.
+        // If no client proposal fitted, let clients go first next time. Otherwise a proposal larger than the space reserved for clients
+        // would never be taken.
         lanes.clients_first = had_clients && group.client_items == 0;
         lanes.internal.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
         if !group.items.is_empty() && lanes.internal.items + lanes.clients.items > 0 {
@@ -173,7 +179,8 @@ impl Queue {
         group
     }
 
-    /// Subtracts applied client commands from the in-flight count. Wakes the proposer only if commands may have waited for that.
+    /// Subtracts applied client commands from the in-flight count. Wakes the proposer only if queued commands may be waiting for the count
+    /// to drop.
     pub(super) fn release_in_flight(&self, client_items: usize) {
         if client_items == 0 {
             return;
@@ -181,7 +188,8 @@ impl Queue {
         let mut lanes = self.lanes.lock();
         let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
-        // The last entry wakes the proposer too: a stream under backpressure can stall between `push` and `notify_proposer`.
+        // Also wake the proposer when nothing is in flight any more. A client stream under backpressure can stall between `push` and
+        // `notify_proposer`, which would leave its commands unnoticed.
         let is_awaited = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
         drop(lanes);
         if is_awaited {
@@ -189,7 +197,7 @@ impl Queue {
         }
     }
 
-    /// Rejects all queued proposals. None of them was proposed.
+    /// Rejects all queued proposals with `error`. Their commands have not reached the log.
     pub(super) fn refuse_all(&self, error: &ProposeError) {
         let mut lanes = self.lanes.lock();
         let waiting: Vec<Proposal> = lanes.internal.drain().chain(lanes.clients.drain()).collect();
@@ -208,7 +216,8 @@ impl Queue {
 }
 
 impl SourceQueues {
-    /// Adds client commands to the group as far as they fit and the in-flight limit allows. Returns whether any were eligible.
+    /// Adds client commands to `group` until the next command does not fit or the in-flight limit is reached. Returns whether client
+    /// commands were queued and the in-flight limit was not yet reached.
     fn take_client_commands(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
         if self.clients.proposals.is_empty() {
             return false;
@@ -227,8 +236,9 @@ impl SourceQueues {
         true
     }
 
-    /// Adds commands of sparse clients, although the others have reached the in-flight limit. So a single caller waits only for what is in
-    /// flight, and not for the next large entry too. The maximum number of entries in flight limits these commands.
+    /// Adds commands from clients that are within their fair share, even though the limit on commands in flight is reached. Such a client
+    /// then waits only for the log entries that are already in flight, instead of also waiting for the next large entry. The excess stays
+    /// bounded, because only a limited number of entries can be in flight.
     fn take_low_traffic_client_commands(&mut self, group: &mut ProposalGroup) {
         let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + LOW_TRAFFIC_CLIENT_COMMANDS_MAX);
         while let Some(next) = self.clients.proposals.peek_if_within_fair_share()
@@ -240,7 +250,7 @@ impl SourceQueues {
 }
 
 impl Proposal {
-    /// The cost in fair queuing. A large command counts as several.
+    /// Returns the proposal's cost for fair queuing. A large command counts as several commands.
     fn cost(&self) -> u64 {
         (self.items.len() + self.bytes / BYTES_PER_COST_UNIT) as u64
     }
@@ -257,7 +267,7 @@ impl PerSourceQueue {
         }
     }
 
-    /// Moves the next proposal to the group, or drops it if its caller has given up.
+    /// Moves the next queued proposal into `group`, or drops it if its caller has stopped waiting for the reply.
     fn move_next(&mut self, group: &mut ProposalGroup) {
         let Some(proposal) = self.proposals.pop() else {
             return;
@@ -281,7 +291,7 @@ impl PerSourceQueue {
 pub(super) struct ProposalGroup {
     pub(super) items: Vec<EncodedItem>,
     bytes: usize,
-    /// Number of client commands among the items that count towards the in-flight limit.
+    /// Number of client commands in `items` that count towards the in-flight limit.
     pub(super) client_items: usize,
     pub(super) callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
 }
@@ -301,13 +311,13 @@ impl ProposalGroup {
 /// The reply to one command.
 pub(crate) type ProposeResult = Result<Reply, ProposeError>;
 
-/// The source of commands, for fair queuing: commands of one origin delay each other before they delay those of others. The caller decides
-/// what it stands for, such as a connection or a user.
+/// Identifies the sender of commands, for fair queuing. If an origin sends many commands, it mainly delays its own commands, not those of
+/// other origins. The caller decides what an origin represents, such as a connection or a user.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct CommandOrigin(pub u64);
 
 pub(super) fn reply_with_error(reply: oneshot::Sender<Vec<ProposeResult>>, items: usize, error: &ProposeError) {
-    // The caller may have given up.
+    // Ignore a send error, because the caller may have stopped waiting.
     let _ = reply.send(vec![Err(error.clone()); items]);
 }
 

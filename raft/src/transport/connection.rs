@@ -1,4 +1,5 @@
-//! The accepted connections. Their number is limited, and that of strangers more so: everyone can do a handshake.
+//! Tracks and limits the connections accepted on the peer port. Unauthenticated connections have a lower limit, because anyone can complete
+//! a TLS handshake.
 
 use super::{Identity, RemoteEnd};
 use parking_lot::Mutex;
@@ -18,10 +19,10 @@ use tonic::transport::server::Connected;
 
 /// Maximum number of connections: many times what the largest cluster needs, and far below the limit of file handles.
 const CONNECTIONS_MAX: usize = 512;
-/// Maximum number of connections of strangers: nodes that have no certificate of this cluster, and no message accepted yet. Each can make
-/// this node receive a window of data.
+/// Maximum number of unauthenticated connections. A connection is unauthenticated if the peer has no certificate from this cluster and none
+/// of its messages has been accepted yet. Each such connection can make this node buffer a full HTTP/2 flow-control window.
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
-/// Time for a stranger to get the cluster key.
+/// An unauthenticated peer must obtain the cluster key within this time, or its connection is closed.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for the last reply to arrive before a connection is closed.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
@@ -44,7 +45,7 @@ impl Default for Connections {
 }
 
 impl Connections {
-    /// Returns a new connection, or `None` if there are too many.
+    /// Registers an accepted stream as a connection. Returns `None` if too many connections are open.
     pub(super) fn add(
         &self,
         stream: TlsStream<TcpStream>,

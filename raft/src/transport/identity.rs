@@ -1,4 +1,4 @@
-//! What a node shows to its peers, and how it recognizes them.
+//! The certificate that a node presents to its peers, and the fingerprint with which it verifies their certificates.
 
 use parking_lot::RwLock;
 use sched_trust::{
@@ -6,10 +6,10 @@ use sched_trust::{
 };
 use std::sync::Arc;
 
-/// Text of `/readyz` on the peer port, which has no state of its own.
+/// Response body for `/readyz` on the peer port. Only the client port reports readiness.
 const READYZ_TEXT: &str = "this is the peer port; ask the client port\n";
 
-/// The keys of a node on the peer port. Clones share them, so that a new cluster key takes effect while the port is served.
+/// The keys that a node uses on the peer port. Clones share the keys, so that a new cluster key takes effect without restarting the server.
 #[derive(Clone)]
 pub struct Identity(Arc<Inner>);
 
@@ -22,17 +22,17 @@ struct Inner {
 
 #[derive(Clone)]
 struct CurrentCredentials {
-    /// By which nodes are recognized that are not members yet.
+    /// Fingerprint of the trusted cluster key. It authenticates nodes that are not members yet.
     cluster: Fingerprint,
     certificate: Arc<NodeCertificate>,
 }
 
 impl Identity {
-    /// Returns the identity of the node with the key `key` and this certificate. Other nodes must have a certificate of the cluster with
-    /// the fingerprint `trusted`.
+    /// Returns the identity of the node with the key `key` and this certificate. Other nodes must have a certificate issued by the cluster
+    /// whose fingerprint is `trusted`.
     ///
     /// # Errors
-    /// The certificate cannot be used.
+    /// Fails if the certificate cannot be used.
     pub fn new(
         key: KeyHash,
         certificate: Arc<NodeCertificate>,
@@ -47,10 +47,10 @@ impl Identity {
         })))
     }
 
-    /// Replaces the certificate, after the cluster has got a new key. Open connections stay.
+    /// Replaces the certificate after the cluster key has changed. Existing connections stay open.
     ///
     /// # Errors
-    /// The certificate cannot be used. Then nothing changes.
+    /// Fails without changing anything if the certificate cannot be used.
     pub fn replace_certificate(
         &self,
         certificate: Arc<NodeCertificate>,
@@ -75,7 +75,7 @@ impl Identity {
         self.0.current.read().cluster
     }
 
-    /// Returns which server to trust, and the certificate to show to it.
+    /// Returns the trust anchor for verifying the server, and the client certificate to present to the server.
     pub(super) fn dial_credentials(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
         let CurrentCredentials { cluster, certificate } = self.0.current.read().clone();
         (key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node), certificate)

@@ -1,8 +1,8 @@
 //! The network between peers: where their messages leave and enter a node.
 //!
 //! A replica calls its peers and serves their calls through a [`Network`]. In production that is [`Tcp`]: it alone opens and accepts
-//! connections, so encryption belongs there. The simulation passes its own. Each says who sends a request ([`RemoteEnd`]); what the sender
-//! may do is decided above, in `net/senders.rs`.
+//! connections, so encryption belongs there. The simulation passes its own implementation. An implementation only identifies the sender of
+//! a request ([`RemoteEnd`]). `net/senders.rs` decides what the sender may do.
 
 mod connection;
 mod identity;
@@ -21,7 +21,7 @@ use tonic::service::Routes;
 use tonic::transport::Error;
 use tower::util::BoxCloneSyncService;
 
-/// A connection to one address, for the generated clients.
+/// A connection to one address, for the generated gRPC clients.
 pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 
 /// The network, as one node sees it.
@@ -32,13 +32,13 @@ pub trait Network: Send + Sync {
 
     /// Returns a connection to an address, `host:port`. It is resolved and dialled on first use, and again after a failure.
     ///
-    /// The server must have the key `key`. Without one, it may be any node of the cluster.
+    /// The server must have the key `key`. If `key` is `None`, the server may be any node of the cluster.
     ///
     /// # Errors
-    /// The address is invalid.
+    /// Fails if the address is invalid.
     fn connect(&self, address: &str, key: Option<KeyHash>) -> Result<Channel, Error>;
 
-    /// Serves the calls of peers until `stop`. Each request has the [`RemoteEnd`] among its extensions.
+    /// Serves calls from peers until `stop` is cancelled. Each request's extensions include the [`RemoteEnd`].
     async fn serve(&self, routes: Routes, stop: CancellationToken);
 
     /// Closes the connections of a node that was removed from the cluster.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-/// Who has opened a connection to this node. Clones share its state.
+/// The peer that opened a connection to this node. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct RemoteEnd(Arc<Inner>);
 
@@ -15,14 +15,14 @@ pub struct RemoteEnd(Arc<Inner>);
 struct Inner {
     peer: Option<Peer>,
     address: Option<IpAddr>,
-    /// Place among the strangers; `None` once the node is known.
+    /// Permit that counts this connection towards the limit on unauthenticated connections. `None` once the peer is authenticated.
     stranger: Mutex<Option<OwnedSemaphorePermit>>,
-    /// Cancelled when the connection must be closed, and when it is.
+    /// Cancelled to request that the connection be closed. Also cancelled when the connection is dropped.
     closed: CancellationToken,
 }
 
 impl RemoteEnd {
-    /// Returns the other end of a connection: what it has proved by its certificate, and its address for the log.
+    /// Creates the remote end of a connection. `peer` is the identity that its certificate proves. `address` is used for logging.
     pub fn new(peer: Option<Peer>, address: Option<IpAddr>) -> Self {
         Self::with_unauthenticated_permit(peer, address, None)
     }
@@ -43,7 +43,7 @@ impl RemoteEnd {
         self.0.address
     }
 
-    /// Records that the node may send messages. So it no longer counts as a stranger, whose time is limited.
+    /// Records that the peer may send messages. The timeout and the limit for unauthenticated connections then no longer apply to it.
     pub(crate) fn mark_authenticated(&self) {
         self.0.stranger.lock().take();
     }
@@ -53,7 +53,7 @@ impl RemoteEnd {
         stranger.is_some()
     }
 
-    /// Closes the connection soon, so that the last reply still arrives.
+    /// Closes the connection after a short delay, so that the last reply can still reach the peer.
     pub(crate) fn close(&self) {
         self.0.closed.cancel();
     }

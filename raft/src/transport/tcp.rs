@@ -1,4 +1,5 @@
-//! HTTP/2 over TLS over TCP. All bytes of peers leave through [`connect`](Network::connect) and enter through [`serve`](Network::serve).
+//! The production network: HTTP/2 over TLS over TCP. [`connect`](Network::connect) opens all outgoing peer connections, and
+//! [`serve`](Network::serve) accepts all incoming peer connections.
 
 use super::connection::{Connection, Connections};
 use super::{Channel, Identity, Network};
@@ -25,18 +26,18 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Dials peers over TCP, and accepts their connections on a socket. Both sides show certificates.
 pub struct Tcp {
-    /// Taken when the port is served.
+    /// The listening socket. `None` once `serve` has taken it.
     listener: Mutex<Option<TcpListener>>,
     identity: Identity,
     connections: Connections,
 }
 
 impl Tcp {
-    /// Returns the network of a node that listens on this socket. The caller binds it, so that a port conflict is reported before any data
-    /// is opened.
+    /// Returns the network of a node that listens on this socket. The caller binds the socket, so that a port conflict is reported before
+    /// any data is opened.
     ///
     /// # Errors
-    /// The socket cannot be used by an async runtime.
+    /// Fails if the socket cannot be used by an async runtime.
     pub fn new(listener: std::net::TcpListener, identity: Identity) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
@@ -108,10 +109,11 @@ impl Network for Tcp {
     }
 }
 
-/// Returns the status for a failed connection. A server that is not the expected one counts as a refusal: an operator must act.
+/// Converts a connection error to a gRPC status. If the server has an unexpected identity, the status is `FailedPrecondition`, as for a
+/// rejected message, because an operator must fix the cause.
 fn connect_error_status(error: Error) -> Status {
     match UntrustedServerError::find_in_error_chain(&error) {
-        // The advice for clients, another token or fingerprint, does not help a node.
+        // Replace the error's usual text. It advises clients to use another token or fingerprint, which does not help a node.
         Some(UntrustedServerError::Cluster { expected, found }) => Status::failed_precondition(format!(
             "has another cluster key: its fingerprint is {found}, that of this node {expected}; all nodes need the same key, so empty the data \
              folder of the node with the wrong one, and start it with the right --cluster-key-file"

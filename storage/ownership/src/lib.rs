@@ -1,7 +1,7 @@
 //! Restricts access to the data folder to its owner.
 //!
 //! The files contain all task data, so other users must not read them. Other users must not have created any of them either: a symbolic
-//! link or foreign file could make this process read or overwrite something else.
+//! link or another user's file could make this process read or overwrite something else.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 
 /// Permission bits of group and others.
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
-/// The same without the right to pass through a folder.
+/// Read and write permission bits of group and others. The execute bits, which allow traversing a folder, are left out.
 const READ_AND_WRITE_BITS: u32 = 0o066;
 const WRITABLE_BY_ALL: u32 = 0o002;
-/// Created by the system in new file systems.
+/// Name of a folder that the operating system creates in new file systems.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Why a folder cannot be made private.
@@ -32,7 +32,7 @@ pub enum AccessError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// A file that does not belong there.
+    /// A file belongs to another user or is a symbolic link.
     #[error("{path}: {problem}", path = path.display())]
     Foreign {
         /// File or folder.
@@ -48,15 +48,15 @@ fn io_error<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) 
     move |source| AccessError::Io { path: path.to_owned(), action, source }
 }
 
-/// Restricts access to a data folder and its contents to the owner. Skips the contents of `exempt`, the subfolders with files of runs. If
-/// this process runs as root, these subfolders can belong to the user of the runs.
+/// Restricts access to a data folder and its contents to the owner. Skips the contents of `exempt`, the subfolders in which runs keep their
+/// files. If this process runs as root, these subfolders can belong to the user that executes the runs.
 ///
 /// # Errors
-/// The folder or a file in it belongs to another user or is a symbolic link.
+/// Fails if the folder or a file in it belongs to another user, or if a file in it is a symbolic link.
 pub fn restrict_to_owner(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
-    // The folder itself may be a symbolic link, if the operator chose so.
+    // Follow symbolic links here, because the operator may have made the folder itself a link.
     let meta = fs::metadata(folder).map_err(io_error(folder, "read the owner"))?;
-    // A volume mounted for this process's group belongs to root.
+    // A volume that is mounted for this process's group belongs to root. So accept a folder that root owns, unless it is world-writable.
     let is_volume = meta.uid() == 0 && meta.mode() & WRITABLE_BY_ALL == 0;
     if !is_owned_by_current_user(&meta) && !is_volume {
         return Err(wrong_owner_error(folder, &meta));
@@ -72,10 +72,10 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
         if entry.file_name() == LOST_AND_FOUND {
             continue;
         }
-        // Metadata of the entry itself: symbolic links are not followed.
+        // `entry.metadata()` below describes the entry itself, because it does not follow symbolic links.
         let is_exempt = exempt.contains(&path);
         let meta = match entry.metadata() {
-            // A run can mount a file system on its folder that keeps even root out.
+            // Ignore the error. A run can mount a file system on its folder, and that file system may deny access even to root.
             Err(_) if is_exempt => continue,
             meta => meta.map_err(io_error(&path, "read the owner"))?,
         };
@@ -105,7 +105,8 @@ fn is_owned_by_current_user(meta: &Metadata) -> bool {
     meta.uid() == rustix::process::geteuid().as_raw()
 }
 
-/// Removes the permissions of group and others. Root's folders above `exempt` stay passable: runs of other users may be using them.
+/// Removes the permissions of group and others. Root-owned folders on the path to an `exempt` folder keep their execute bits, because runs
+/// that execute as other users may need to traverse them.
 fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Result<()> {
     let mode = meta.mode() & 0o7777;
     let is_passable = meta.uid() == 0 && exempt.iter().any(|folder| folder.starts_with(path));

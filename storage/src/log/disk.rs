@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 const KEY_SUMMARY: &[u8] = b"standing";
 const KEY_COMMITTED: &[u8] = b"committed";
-/// Read-ahead at startup, when every entry is read.
+/// Read-ahead size for the scan that reads every log entry at startup.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// The log's database and its folder.
@@ -51,13 +51,13 @@ impl LogDb {
         codec::decode(kind, &bytes).map_err(damaged)
     }
 
-    /// Adds the log summary after this batch.
+    /// Adds `standing` to `batch`. It must summarize the log as it will be once the batch is written.
     pub(super) fn put_summary(&self, batch: &mut WriteBatch, standing: &LogSummary) -> Result<()> {
         batch.put_cf(self.cf(LOG_META_COLUMN_FAMILY)?, KEY_SUMMARY, codec::encode(Kind::LogStanding, standing));
         Ok(())
     }
 
-    /// Adds the last known committed position.
+    /// Adds the last known committed position to `batch`.
     pub(super) fn put_committed(&self, batch: &mut WriteBatch, committed: Option<LogPosition>) -> Result<()> {
         batch.put_cf(self.cf(LOG_META_COLUMN_FAMILY)?, KEY_COMMITTED, codec::encode(Kind::LogPosition, &committed));
         Ok(())
@@ -68,7 +68,7 @@ impl LogDb {
         self.read_meta(KEY_SUMMARY, Kind::LogStanding)
     }
 
-    /// Reads every entry and compares the result with the stored summary.
+    /// Reads every log entry, and checks that the entries match the stored summary `standing`.
     pub(super) fn load(&self, standing: &LogSummary, cache_bytes: usize) -> Result<LogState> {
         let mut inventory = LogSummaryTracker::empty_at(standing);
         let mut tail = Tail::new(standing.first, cache_bytes);
@@ -106,7 +106,7 @@ impl LogDb {
         })
     }
 
-    /// Reads entries from disk up to `before`. Returns the first missing index, if any.
+    /// Reads entries from disk up to the index `before`. Returns the first missing index, if any.
     pub(super) fn read(&self, read: &mut RangeRead, before: u64) -> Result<Option<u64>> {
         let from = encode_entry_key(read.at);
         let mut options = ReadOptions::default();

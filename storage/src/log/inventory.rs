@@ -1,9 +1,9 @@
 //! A summary of the log's contents, which detects lost or outdated entries at startup.
 //!
-//! RocksDB's checksums detect altered bytes, but not intact data that is outdated. A database with a truncated file list
-//! opens without an error, although entries are missing and replaced ones are back. So each write to the log also stores
-//! a summary: the log's range and the sum of all entries' fingerprints. At startup every entry is read and the sums are
-//! compared. This takes eight bytes of memory per entry.
+//! RocksDB's checksums detect altered bytes, but not intact data that is outdated. A database with a truncated file list opens without an
+//! error, although entries are missing and overwritten entries have reappeared. So each write to the log also stores a summary: the log's
+//! range and the sum of all entries' fingerprints. At startup every entry is read and the sums are compared. This takes eight bytes of
+//! memory per entry.
 
 use crate::record::LogPosition;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 pub(super) struct LogSummary {
     /// Sequence number of the write, counted over the life of the log.
     pub(super) number: u64,
-    /// Index of the first entry, or `next` if there is none.
+    /// Index of the first entry. Equal to `next` if the log is empty.
     pub(super) first: u64,
     /// The index after the last entry.
     pub(super) next: u64,
@@ -26,7 +26,7 @@ pub(super) struct LogSummary {
     pub(super) purged: Option<LogPosition>,
 }
 
-/// The current summary and the data needed to update it.
+/// The current `LogSummary`, and the data needed to update it.
 #[derive(Default)]
 pub(super) struct LogSummaryTracker {
     standing: LogSummary,
@@ -45,7 +45,7 @@ pub(super) fn hash_entry(index: u64, bytes: &[u8]) -> u64 {
 }
 
 impl LogSummaryTracker {
-    /// Returns the inventory of an empty log that begins where `standing` does. The caller then adds the entries found on disk.
+    /// Returns a tracker for an empty log that begins at `standing.first`. The caller then adds the entries found on disk.
     pub(super) fn empty_at(standing: &LogSummary) -> Self {
         let standing = LogSummary { next: standing.first, sum: 0, ..standing.clone() };
         Self { standing, prints: VecDeque::new() }
@@ -92,7 +92,7 @@ impl LogSummaryTracker {
         }
     }
 
-    /// Removes all entries up to and including `upto`. If `upto` is past the end of the log, the log continues after it.
+    /// Removes all entries up to and including `upto`. If `upto` is past the end of the log, the next entry will follow `upto`.
     pub(super) fn purge(&mut self, upto: LogPosition) {
         let first = upto.index + 1;
         while self.standing.first < first

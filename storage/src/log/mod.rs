@@ -60,16 +60,18 @@ struct LogState {
     committed: Option<LogPosition>,
     /// Whether `committed` has changed since it was last written.
     committed_changed: bool,
-    /// Waiting writes. Callers limit its length: the Raft layer keeps entries in flight until they are durable.
+    /// Writes that wait for the writer thread. The queue needs no limit of its own, because the Raft layer limits the entries in flight,
+    /// and an entry stays in flight until it is durable.
     queue: VecDeque<QueuedWrite>,
-    /// Number of truncations and purges. A reader restarts when it changes.
+    /// Number of truncations and purges so far. A read restarts if this number changes while it is in progress.
     removals: u64,
     failure: Option<StorageError>,
     closing: bool,
 }
 
 impl RocksLog {
-    /// Returns whether the group has, or had, a log. The sync marker file exists from the first opening on.
+    /// Returns whether the group has, or once had, a log. It checks for the sync marker file, which is created when the log is first
+    /// opened.
     pub(crate) fn exists(ctx: &GroupContext) -> bool {
         ctx.dir.join(SYNC_MARKER_FILE).exists()
     }
@@ -78,7 +80,7 @@ impl RocksLog {
         let folder = ctx.dir.join(FOLDER);
         let sync_marker_path = ctx.dir.join(SYNC_MARKER_FILE);
         let sync_marker = SyncMarker::open(&sync_marker_path)?;
-        // Create a database only for a new log, so that a damaged one is never mistaken for an empty one.
+        // Create a database only for a new log, so that a damaged log is never mistaken for an empty log.
         let create = sync_marker.is_none();
         if create {
             files::make_dir(&folder)?;
@@ -122,7 +124,7 @@ impl RocksLog {
             None => change(&mut state),
         };
         let reply = changed.map(|change| {
-            // Without a change, queue an empty append: the caller may rely on all earlier writes being durable.
+            // If nothing changed, queue an empty append. The caller may rely on all earlier writes being durable when the future completes.
             let change = change.unwrap_or(Change::Append { first: state.tail.next_index(), entries: Vec::new() });
             let (sender, reply) = oneshot::channel();
             // The receiver may be gone; that is not an error.
@@ -130,7 +132,8 @@ impl RocksLog {
             reply
         });
         Box::pin(async move {
-            // The writer replies to every write, even if it panics (see `writer::CloseOnExit`), unless a callback panicked.
+            // The reply can be missing only if a callback panicked. In all other cases the writer thread replies to every write, even if
+            // the thread's own code panics (see `writer::CloseOnExit`).
             let gone =
                 |_| StorageError::precondition_violated(&folder, "the log's writer thread ended without a reply");
             reply?.await.map_err(gone)?
@@ -141,7 +144,7 @@ impl RocksLog {
 impl LogStore for RocksLog {
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
         let log = &self.log;
-        // Computed without the lock, so that readers and the writer thread can continue.
+        // Hash the entries before taking the lock, so that readers and the writer thread are not blocked meanwhile.
         let prints: Vec<u64> = entries.iter().map(|(index, bytes)| hash_entry(*index, bytes)).collect();
         let mut state = log.state.lock();
         let first = match state.prepare_append(&log.disk.folder, &entries) {
@@ -271,7 +274,7 @@ impl LogState {
         self.failure.as_ref().map(|first| StorageError::Closed(Arc::new(first.clone())))
     }
 
-    /// Checks that entries follow the end of the log without a gap. Returns the index of the first.
+    /// Checks that entries follow the end of the log without a gap. Returns the index of the first new entry.
     fn prepare_append(&mut self, folder: &Path, entries: &[(u64, Bytes)]) -> Result<u64> {
         if let Some(e) = self.closed_error() {
             return Err(e);
@@ -316,7 +319,8 @@ impl Drop for RocksLog {
         self.log.state.lock().closing = true;
         self.log.wake.notify_one();
         if let Some(writer) = self.writer.take() {
-            // If a callback drops the last handle, this is the writer thread itself. It then ends on its own.
+            // Do not let the writer thread join itself, which would happen if one of its callbacks drops the last handle. The thread then
+            // ends on its own.
             if writer.thread().id() != thread::current().id() && writer.join().is_err() {
                 tracing::error!("the log's writer thread panicked");
             }

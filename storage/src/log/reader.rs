@@ -30,7 +30,7 @@ impl RangeRead {
         Self { at, to: to.min(state.tail.next_index()), budget, removals: state.removals, found: Vec::new() }
     }
 
-    /// Adds the next entry, or returns false if it exceeds the remaining bytes. The first entry is always added.
+    /// Adds the next entry, or returns false if it would exceed the byte limit. The first entry is always added.
     pub(super) fn try_push(&mut self, bytes: Bytes) -> bool {
         if !self.found.is_empty() && bytes.len() > self.budget {
             return false;
@@ -70,7 +70,7 @@ impl Log {
                     let missing = self.disk.read(&mut read, before)?;
                     let state = self.state.lock();
                     if state.removals != read.removals {
-                        // Entries were removed during the read, and may be among those found.
+                        // Restart the read, because entries were removed meanwhile and the result may contain some of them.
                         read = RangeRead::start(&state, from, to, max_bytes);
                     } else if let Some(index) = missing {
                         return Err(self.disk.damaged_error(format!("log entry {index} is missing")));

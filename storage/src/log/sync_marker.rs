@@ -1,9 +1,9 @@
 //! The sync marker: a file beside the log that records the last synced write.
 //!
-//! RocksDB cannot tell a log truncated by damage from one truncated by a crash: both end in a record with a wrong
-//! checksum. So every write to the log has a number. After each sync, the number overwrites the older of two slots in this
-//! file. The file is not synced, so after a power failure its number may be lower than the log's, but never higher. If the
-//! log ends before the sync marker's number, it has lost acknowledged writes, and the node must not vote or serve.
+//! RocksDB cannot tell a log truncated by damage from one truncated by a crash: both end in a record with a wrong checksum. So every write
+//! to the log has a sequence number. After each sync, the number overwrites the older of two slots in this file. The file is not synced, so
+//! after a power failure its number may be lower than the log's, but never higher. If the log ends before the sync marker's number, it has
+//! lost acknowledged writes, and the node must not vote or serve.
 //!
 //! ```text
 //! two slots, at 0 and 512: magic 8 bytes | number u64 little-endian | crc32c u32 little-endian of the 16 bytes before
@@ -23,12 +23,12 @@ const SLOT_OFFSETS: [u64; 2] = [0, 512];
 pub(crate) struct SyncMarker {
     file: File,
     path: PathBuf,
-    /// The slot to write next: the one with the older number.
+    /// Index of the slot to write next, which is the slot with the older write number.
     next: usize,
 }
 
 impl SyncMarker {
-    /// Opens the sync marker, if it exists, and returns the last recorded number.
+    /// Opens the sync marker, if it exists. Also returns the sequence number of the last write that it recorded as synced.
     pub(crate) fn open(path: &Path) -> Result<Option<(Self, u64)>> {
         if files::read_optional(path)?.is_none() {
             return Ok(None);

@@ -1,4 +1,5 @@
-//! The end of the log in memory: all entries that are not yet durable, and the newest durable ones up to a size limit.
+//! An in-memory copy of the end of the log. It holds all entries that are not yet durable, and the newest durable entries up to a size
+//! limit.
 
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -12,7 +13,7 @@ struct Entry {
     write: u64,
 }
 
-/// Consecutive entries up to the end of the log.
+/// The newest entries of the log, without gaps.
 pub(super) struct Tail {
     /// The index after the last entry.
     next: u64,
@@ -36,7 +37,7 @@ impl Tail {
         self.next
     }
 
-    /// Returns the index of the first entry in memory, or `next` if there is none.
+    /// Returns the index of the first entry in memory, or `next` if no entry is in memory.
     pub(super) fn first_index(&self) -> u64 {
         self.next - self.entries.len() as u64
     }
@@ -66,7 +67,7 @@ impl Tail {
         self.next = self.next.min(next);
     }
 
-    /// Removes all entries before `first`. If `first` is past the end of the log, the log continues there.
+    /// Removes all entries before `first`. If `first` is past the end of the log, the next entry gets the index `first`.
     pub(super) fn purge(&mut self, first: u64) {
         while self.first_index() < first
             && let Some(entry) = self.entries.pop_front()

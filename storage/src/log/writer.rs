@@ -11,18 +11,18 @@ use rocksdb::{WriteBatch, WriteOptions};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Maximum size of a batch. Larger batches would delay their first writer without reducing the load on the disk.
+/// Maximum size of a batch. Larger batches would delay their first write without reducing the load on the disk.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A change to the log.
 pub(super) enum Change {
-    /// Entries from index `first` on.
+    /// Appends `entries`, beginning at index `first`.
     Append { first: u64, entries: Vec<Bytes> },
     /// A new vote, which is part of the log summary.
     Vote,
-    /// Removal of `from <= index < to`.
+    /// Removes the entries with `from <= index < to`.
     Truncate { from: u64, to: u64 },
-    /// Removal of `first..=upto`.
+    /// Removes the entries with an index in `first..=upto`.
     Purge { first: u64, upto: u64 },
 }
 
@@ -56,7 +56,7 @@ impl QueuedWrite {
 impl Writer {
     /// Runs until the last handle is dropped and the queue is empty, or until the first failure.
     pub(super) fn run(mut self) {
-        // Runs on panics of callbacks too, so that no caller waits for a dead thread.
+        // This guard fails all queued writes when the thread ends, even if a callback panics. So no caller waits for a dead thread.
         let _answer = CloseOnExit { log: Arc::clone(&self.log) };
         while let Some(work) = self.next_batch() {
             let written = self.write(&work);
@@ -70,7 +70,7 @@ impl Writer {
     /// Waits for work. Returns `None` when the log is closed.
     fn next_batch(&self) -> Option<PendingBatch> {
         let mut state = self.log.state.lock();
-        // The commit marker is not worth a write of its own: it waits for the next write or for the shutdown.
+        // A change to the committed position alone does not trigger a write. It is stored with the next write, or at shutdown.
         while state.queue.is_empty() {
             if state.closing {
                 if state.committed_changed {
@@ -106,7 +106,7 @@ impl Writer {
             self.log.disk.put_committed(&mut batch, committed)?;
         }
         let mut options = WriteOptions::default();
-        // The commit marker alone needs no sync: a leader sends the position again.
+        // Skip the sync if the batch contains only the committed position. If a crash loses that position, the leader sends it again.
         options.set_sync(last.is_some());
         self.log.disk.db.write_opt(batch, &options).map_err(|e| self.log.disk.convert_error("write the log", &e))?;
         if let Some(standing) = last {
@@ -162,7 +162,7 @@ impl Writer {
             return;
         };
         if let Err(e) = self.log.disk.db.delete_file_in_range_cf(cf, encode_entry_key(first), encode_entry_key(last)) {
-            // The entries are already deleted, so the next compaction frees the space.
+            // A warning is enough: the entries are already deleted, and the next compaction frees their space.
             tracing::warn!(error = %e, "could not delete files of purged log entries");
         }
     }

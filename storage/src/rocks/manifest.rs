@@ -1,16 +1,17 @@
-//! Checks RocksDB's MANIFEST, the log of a database's files, before RocksDB reads it.
+//! Checks RocksDB's MANIFEST, which records the files that make up a database, before RocksDB reads it.
 //!
 //! RocksDB can hang when it opens a database with a damaged MANIFEST: version 11.8.1 was seen reading one record in an endless loop. The
 //! node would hang at startup without an error.
 //!
-//! The format is that of RocksDB's write-ahead logs: blocks of 32 KiB that contain records of checksum, length, type and data.
+//! The MANIFEST has the same format as RocksDB's write-ahead logs: blocks of 32 KiB that contain records of checksum, length, type and
+//! data.
 
 use crate::error::{Result, StorageError};
 use std::fs;
 use std::path::Path;
 
 const BLOCK_BYTES: usize = 32 << 10;
-/// Checksum (4), length (2), type (1).
+/// Size of a record header: 4 bytes for the checksum, 2 for the length and 1 for the type.
 const HEADER_BYTES: usize = 7;
 
 /// Checks the MANIFEST of a database. Ignores missing files, because RocksDB reports them.
@@ -35,14 +36,15 @@ pub(super) fn check(folder: &Path, remedy: &'static str) -> Result<()> {
     }
 }
 
-/// Returns the offset of the first damaged record. An incomplete record at the end of the file is ignored: a crash leaves one.
+/// Returns the offset of the first damaged record. An incomplete record at the end of the file is ignored, because that is normal after a
+/// crash.
 fn find_damaged_record(file: &[u8]) -> Option<usize> {
     for (number, block) in file.chunks(BLOCK_BYTES).enumerate() {
         let mut at = 0;
         while let Some(&[a, b, c, d, low, high, kind]) = block.get(at..at + HEADER_BYTES) {
             let length = usize::from(u16::from_le_bytes([low, high]));
             if kind == 0 && length == 0 {
-                // Preallocated space.
+                // The rest of the block is preallocated space that holds no records.
                 break;
             }
             let end = at + HEADER_BYTES + length;

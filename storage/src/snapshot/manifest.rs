@@ -10,7 +10,8 @@ use std::fs::File;
 use std::io::{self, BufReader};
 use std::path::Path;
 
-/// Maximum number of files in a snapshot. RocksDB's files have several megabytes, so no node could store this many.
+/// Maximum number of files in a snapshot. No real snapshot reaches it: each RocksDB file takes several megabytes, so no node could store
+/// this many.
 const FILES_MAX: usize = 100_000;
 /// Maximum length of the name of a snapshot or of a file in it.
 const NAME_BYTES_MAX: usize = 96;
@@ -33,7 +34,7 @@ pub struct ManifestFile {
 pub struct Manifest {
     /// The snapshot's name.
     pub id: String,
-    /// Log position of the tables.
+    /// Log position up to which the snapshot includes all entries.
     pub applied: AppliedState,
     /// Files of the snapshot.
     pub files: Vec<ManifestFile>,
@@ -45,10 +46,11 @@ impl Manifest {
         codec::encode(Kind::Manifest, self)
     }
 
-    /// Decodes and checks a manifest. What to do about a damaged one depends on where it is from: a snapshot, a peer or a backup.
+    /// Decodes and checks a manifest. The error names no remedy, because only the caller knows whether the manifest came from a stored
+    /// snapshot, a peer or a backup.
     ///
     /// # Errors
-    /// The bytes are damaged or contain invalid file names or sizes.
+    /// Fails if the bytes are damaged or contain invalid file names or sizes.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let manifest: Self = codec::decode(Kind::Manifest, bytes).map_err(|e| e.to_string())?;
         manifest.check()?;
@@ -88,14 +90,14 @@ impl Manifest {
         SnapshotInfo { id: self.id.clone(), applied: self.applied.clone(), total_bytes: self.total_bytes() }
     }
 
-    /// Returns the entry of a file.
+    /// Returns the manifest entry for the file with this name.
     pub(super) fn file(&self, name: &str) -> Option<&ManifestFile> {
         self.files.iter().find(|f| f.name == name)
     }
 }
 
 impl ManifestFile {
-    /// Computes the entry of a file on disk.
+    /// Creates the manifest entry for a file on disk, by computing its size and hash.
     pub(super) fn from_file(path: &Path, name: String) -> Result<Self> {
         let (size, sha256) = hash(path)?;
         Ok(Self { name, size, sha256 })
@@ -134,7 +136,7 @@ fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
 pub struct SnapshotInfo {
     /// Name, unique in the cluster.
     pub id: String,
-    /// Log position of the tables.
+    /// Log position up to which the snapshot includes all entries.
     pub applied: AppliedState,
     /// Total size of all files.
     pub total_bytes: u64,

@@ -1,10 +1,10 @@
-//! Snapshots of the tables. They bring nodes up to date that are far behind, and allow the log to be purged.
+//! Snapshots of the tables. They let a node that is far behind catch up, and allow the log to be purged.
 //!
-//! A snapshot is a RocksDB checkpoint. Its files are hard links, not copies, so the main cost is a flush. A snapshot is reported
-//! only once it is durable, and only then may the log be purged up to it.
+//! A snapshot is a RocksDB checkpoint. Its files are hard links, not copies, so the main cost is a flush. A snapshot is reported only once
+//! it is durable, and only then may the log be purged up to it.
 //!
-//! Entries are applied while a checkpoint is taken. All tables are flushed together, with their log position, so the checkpoint has the
-//! state after some batch, as the tables have after a crash.
+//! Entries continue to be applied while a checkpoint is taken. All tables are flushed together, with their log position. So the checkpoint
+//! always holds the state after a complete batch, just as the tables do after a crash.
 
 mod manifest;
 mod receive;
@@ -30,7 +30,7 @@ pub(crate) struct RocksSnapshots {
 }
 
 impl StoredSnapshots {
-    /// Combines the stored snapshots with the tables from which new ones are taken.
+    /// Combines the stored snapshots with the tables from which new snapshots are taken.
     pub(crate) fn with_state_tables(self, state: RocksState) -> RocksSnapshots {
         RocksSnapshots { stored: Arc::new(self), state }
     }
@@ -59,7 +59,7 @@ impl RocksSnapshots {
     /// See [`crate::ReceivedSnapshot::install`].
     fn install(&self, manifest: Manifest, files: ScratchDir) -> Result<SnapshotInfo> {
         let reader = match self.stored.find(&manifest.id) {
-            // Received earlier, but the installation was interrupted.
+            // Reuse the stored copy. This snapshot was received before, but its installation was interrupted.
             Some(known) if *known.manifest() == manifest => {
                 known.verify(REMEDY_DROP_SNAPSHOT)?;
                 known
@@ -79,13 +79,13 @@ impl RocksSnapshots {
         Ok(reader.manifest().info())
     }
 
-    /// Returns a name that is unique in the cluster.
+    /// Returns a snapshot id that is unique in the cluster.
     fn new_snapshot_id(&self, applied: &AppliedState) -> Result<String> {
         let (index, term) = applied.last.map_or((0, 0), |last| (last.index, last.term));
         Ok(format!("{index}-{term}-{:016x}", random_snapshot_suffix(&self.stored.folder())?))
     }
 
-    /// Hashes, syncs and stores the files of a checkpoint. Files of the previous snapshot are already synced, and keep their hashes.
+    /// Hashes, syncs and stores the files of a checkpoint. Files that it shares with the previous snapshot are not hashed or synced again.
     fn store_checkpoint(&self, scratch: ScratchDir, applied: AppliedState) -> Result<Arc<StoredSnapshot>> {
         let id = self.new_snapshot_id(&applied)?;
         let before = self.stored.newest();

@@ -13,8 +13,8 @@ use std::path::Path;
 /// Remedy when received data does not match the manifest.
 const REMEDY_SEND_AGAIN: &str = "the transfer restarts; if this repeats, check the sender's disk and the network";
 
-/// Bytes written between two syncs. The log's syncs wait behind them, so a single sync at the end would delay the log by as long as the
-/// disk needs for a whole file.
+/// A snapshot file is synced each time this many bytes have been received. A sync of the Raft log has to wait while a snapshot file is
+/// synced, so a single sync at the end would stall the log while the disk writes the whole file.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
 /// A snapshot being received.
@@ -22,7 +22,7 @@ pub(super) struct IncomingSnapshot {
     snapshots: RocksSnapshots,
     manifest: Manifest,
     scratch: ScratchDir,
-    /// The file of the last chunk, kept open because chunks mostly arrive in order.
+    /// The file to which the previous chunk was written. It stays open, because chunks mostly arrive in order.
     open: Option<(String, File)>,
     /// Bytes written since the last sync.
     unsynced: usize,

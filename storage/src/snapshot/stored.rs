@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Subfolder of the snapshots in the group's folder.
+/// Name of the subfolder that holds the snapshots, inside the Raft group's folder.
 const FOLDER: &str = "snap";
 
 /// The stored snapshots of one group, oldest first.
@@ -82,11 +82,12 @@ impl StoredSnapshots {
     /// Marks all but the newest snapshots for removal.
     pub(super) fn prune(&self) {
         let mut list = self.list.lock();
-        // Keep at least one, because the log is purged up to it.
+        // Always keep the newest snapshot, because the log entries that it covers may already be purged.
         let kept = self.context.shared.options().snapshots_kept.max(1);
         let old = list.len().saturating_sub(kept);
         let old: Vec<_> = list.drain(..old).collect();
-        // Removing files is slow, and async threads ask for the newest snapshot.
+        // Release the lock before the old snapshots are dropped. Removing their files is slow, and would block async threads that ask for
+        // the newest snapshot.
         drop(list);
         for stored in old {
             stored.replaced.store(true, Ordering::Relaxed);
@@ -120,7 +121,7 @@ impl StoredSnapshot {
         (last.map(|l| l.index), last.map_or(0, |l| l.term))
     }
 
-    /// Verifies all files against the manifest. `remedy` is for damaged ones.
+    /// Verifies all files against the manifest. If a file is damaged, the error includes `remedy` as advice.
     pub(crate) fn verify(&self, remedy: &'static str) -> Result<()> {
         self.manifest.files.iter().try_for_each(|file| self.verify_file(&file.name, remedy))
     }
@@ -144,7 +145,8 @@ impl StoredSnapshot {
         self.verified.lock().insert(name.to_owned());
     }
 
-    /// Returns the manifest's entry of a table file if `path` is a link to it. Its hash is known, because RocksDB never changes such files.
+    /// Returns the manifest entry for this snapshot's `.sst` file `name`, if `path` is a hard link to that file. The entry's hash is then
+    /// valid for `path`, because RocksDB never changes `.sst` files.
     pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
         let file = self.manifest.file(name).filter(|_| name.ends_with(".sst"))?;
         let (own, other) = (fs::metadata(self.folder.join(name)).ok()?, fs::metadata(path).ok()?);

@@ -1,4 +1,4 @@
-//! The base of the views: the tables in RocksDB at one moment, below the write-back buffers.
+//! The bottom layer of every view: the tables as RocksDB holds them at one moment. The write-back buffers are layered on top of it.
 
 use super::buffer::{Buffer, IsKeyOverriddenFn, NetChange, ScanQuery};
 use super::db::StateDb;
@@ -20,35 +20,38 @@ self_cell::self_cell!(
     }
 );
 
-/// A key above all that the tables have. A key from here on is always looked up.
+/// A key that sorts after all keys in the tables. Lookups for this key or a greater key bypass the cached empty range.
 const KEY_UPPER_BOUND: [u8; 40] = [0xff; 40];
 
-/// Tombstones in a row that a read may skip if it must be quick. They take about 0.1 ms.
+/// Maximum number of consecutive tombstones (deletion markers) that a read may skip if it must be quick. Skipping this many takes about 0.1
+/// ms.
 const TOMBSTONE_SKIPS_MAX: u64 = 1000;
 
 type EmptyRangesByTable = [Arc<EmptyKeyRanges>; Table::ALL.len()];
 
-/// Where a read may look.
+/// Whether a read may access the disk or only memory.
 #[derive(Clone, Copy)]
 pub(super) enum ReadScope {
     Disk,
-    /// Write buffers and the block cache. A read that needs more fails, as does one that meets very many tombstones.
+    /// Reads only from the write buffers and the block cache. The read fails if it needs the disk, or has to skip too many tombstones.
     Memory,
 }
 
-/// An unchanging state of the database. It keeps replaced tables on disk until it is dropped.
+/// An immutable snapshot of the database. If the tables are replaced, the old tables stay on disk until this value is dropped.
 pub(super) struct DatabaseSnapshotLayer {
-    /// Options of all reads of single keys, by [`ReadScope`]. They refer to the snapshot, so they are dropped first.
+    /// Options for single-key reads, indexed by [`ReadScope`]. They refer to `snapshot` and must be dropped first, so this field is
+    /// declared before `snapshot`.
     options: [ReadOptions; 2],
     snapshot: OwnedSnapshot,
     gaps: Mutex<EmptyRangesByTable>,
-    /// For each table, the empty range around the first key that was not found. New keys are mostly ordered by time, as are those of
-    /// requests, so nearly all later reads of missing keys end here.
+    /// For each table, a key range that is known to be empty. It surrounds the first key that a lookup did not find. New keys, such as
+    /// request keys, are mostly ordered by time. So nearly all later lookups for missing keys fall into this range and need no database
+    /// read.
     vacant: [OnceLock<Range<Vec<u8>>>; Table::ALL.len()],
 }
 
 impl DatabaseSnapshotLayer {
-    /// Returns the current state of a database.
+    /// Takes a snapshot of the database's current contents.
     pub(super) fn new(db: Arc<StateDb>) -> Result<Self> {
         let snapshot = OwnedSnapshot::try_new(db, |db| db.db().map(|db| db.snapshot()))?;
         Ok(Self {
@@ -63,7 +66,8 @@ impl DatabaseSnapshotLayer {
         self.snapshot.borrow_owner()
     }
 
-    /// Writes a buffer to the database in one batch, and returns the new state. The database must be in this state.
+    /// Writes a buffer to the database in one batch, and returns a snapshot of the result. The database must not have changed since `self`
+    /// was taken.
     pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
         let db = self.db();
         let mut batch = StateDb::new_write_batch(buffer.batch_bytes(), buffer.applied());
@@ -77,7 +81,7 @@ impl DatabaseSnapshotLayer {
                 inline.copy_to(&mut key);
                 match outcome {
                     NetChange::Put(value) => batch.put_cf(cf, &key, value),
-                    // A read that finds nothing costs less than a tombstone.
+                    // Skip the deletion if the key is not in the database, because this lookup costs less than writing a tombstone.
                     NetChange::Transient if self.get(table, &key, ReadScope::Disk)?.is_none() => {}
                     NetChange::Transient | NetChange::Deleted => batch.delete_cf(cf, &key),
                 }
@@ -87,7 +91,8 @@ impl DatabaseSnapshotLayer {
         Self::new(db.clone())
     }
 
-    /// Takes over the gaps that scans have found in the state before a buffer was written.
+    /// Copies the key ranges that scans found to be empty in the previous snapshot, `before`. If the buffer `written` has since added a key
+    /// inside such a range, the range is split at that key.
     pub(super) fn inherit_empty_ranges(&self, before: &Self, written: &Buffer) {
         let known = before.gaps.lock().clone();
         let rest = |table: Table| known[table as usize].split_at_keys(|from, to| written.live_keys(table, from, to));
@@ -104,17 +109,18 @@ impl DatabaseSnapshotLayer {
         let value = value.map_err(|e| db.convert_error("read the tables", &e))?;
         if value.is_none() && vacant.get().is_none() && key < KEY_UPPER_BOUND.as_slice() {
             let range = match (self.empty_range_around(table, key, reach), reach) {
-                // Too many tombstones are in the way. A damaged file shows when it is really needed.
+                // The search probably failed because it met too many tombstones, so do not cache a range. If the cause was a damaged file,
+                // a later read of that file will report the damage.
                 (Err(_), ReadScope::Disk) => Range::default(),
                 (range, _) => range?,
             };
-            // Another thread may have set its own range meanwhile.
+            // Ignore the error, which only means that another thread has cached a range meanwhile.
             let _ = vacant.set(range);
         }
         Ok(value)
     }
 
-    /// Returns the range between the neighbours of a key that does not exist.
+    /// Given a `key` that does not exist, returns the empty range between the stored keys before and after it.
     fn empty_range_around(&self, table: Table, key: &[u8], reach: ReadScope) -> Result<Range<Vec<u8>>> {
         let nearest = |from, to, is_descending| {
             let query = ScanQuery { table, from, to, limit: 1, is_descending };
@@ -127,7 +133,8 @@ impl DatabaseSnapshotLayer {
             ..next.unwrap_or_else(|| KEY_UPPER_BOUND.to_vec()))
     }
 
-    /// Returns the pairs of a query that are not hidden, and remembers the gaps on the way.
+    /// Returns the key-value pairs that match `query`, except for keys that a newer layer overrides (`is_hidden`). Caches the empty key
+    /// ranges that the scan finds.
     pub(super) fn scan(
         &self,
         query: ScanQuery<'_>,
@@ -154,7 +161,7 @@ impl DatabaseSnapshotLayer {
             counters: PerfContext::default(),
         };
         let pairs = if query.is_descending { scan.backward(&known) } else { scan.forward(&known) };
-        // The iterator stops at the end of the range or when a read fails.
+        // Check the status, because the iterator stops both at the end of the range and when a read fails.
         let status = scan.iterator.status();
         status.map_err(|e| db.convert_error("scan the tables", &e))?;
         if !scan.found.is_empty() {
@@ -180,7 +187,7 @@ struct Scan<'a> {
     query: ScanQuery<'a>,
     is_hidden: IsKeyOverriddenFn<'a>,
     found: Vec<FoundEmptyRange>,
-    /// RocksDB's counters of this thread. It counts by default.
+    /// RocksDB's performance counters for this thread. They are enabled by default.
     counters: PerfContext,
 }
 
@@ -219,7 +226,7 @@ impl Scan<'_> {
                 break;
             }
             let skipped = count_skipped_tombstones(&self.counters, || match jump {
-                // The gap's first key does not exist, so this finds the last key before it.
+                // `start` lies in the empty range, so this seek finds the last key before that range.
                 Some(start) => self.iterator.seek_for_prev(start),
                 None if self.iterator.valid() => self.iterator.prev(),
                 None => self.iterator.seek_to_last(),
@@ -236,19 +243,20 @@ impl Scan<'_> {
         pairs
     }
 
-    /// Returns the current pair, unless it is hidden.
+    /// Returns the key-value pair at the iterator's position, unless a newer layer overrides the key.
     fn current_visible_pair(&self) -> Option<Pair> {
         let (key, value) = self.iterator.item()?;
         (!(self.is_hidden)(key)).then(|| (key.to_vec(), value.to_vec()))
     }
 }
 
-/// Whether a gap was expensive to cross, or extends a known one.
+/// Whether an empty key range is worth caching: either the scan skipped many tombstones in it, or it extends a range that is already
+/// cached.
 fn should_cache_empty_range(skipped: u64, has_jumped: bool) -> bool {
     skipped >= GAP_TOMBSTONES_MIN || (has_jumped && skipped > 0)
 }
 
-/// Returns the number of tombstones that a step skipped.
+/// Calls `step`, and returns the number of tombstones that RocksDB skipped during that call.
 fn count_skipped_tombstones(counters: &PerfContext, step: impl FnOnce()) -> u64 {
     let before = counters.metric(PerfMetric::InternalDeleteSkippedCount);
     step();

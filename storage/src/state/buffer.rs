@@ -1,8 +1,8 @@
 //! The write-back buffer: the newest changes of the tables, before RocksDB gets them.
 //!
 //! Most changes are short-lived. A run is written when it is created, assigned and completed, and enters and leaves three indexes on the
-//! way. RocksDB would store, flush and compact every version, and a tombstone for each index entry. It gets only the last version from
-//! here, and nothing for a key that came and went.
+//! way. Without the buffer, RocksDB would store, flush and compact every version, and a tombstone for each index entry. The buffer passes
+//! on only the last version, and nothing for a key that was created and deleted again.
 //!
 //! The buffer keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
 
@@ -11,11 +11,12 @@ use sched_core::tables::{Change, Changes, InlineKey, Pair, Table};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Memory of a key in its tree, whose nodes are about half full.
+/// Estimated memory for one key in a B-tree. It is twice the key's size, because the tree's nodes are about half full.
 const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
-/// Maximum number of deletions in one table. A scan steps over all of them.
+/// Number of deletions in one table at which the buffer counts as full. Deletions are limited because a scan has to step over each deleted
+/// key.
 const DELETIONS_MAX: usize = 4096;
-/// Maximum number of range deletions. A read checks all of them.
+/// Number of range deletions at which the buffer counts as full. They are limited because a read has to check every deleted range.
 const RANGE_DELETIONS_MAX: usize = 16;
 
 /// Number of a batch in its buffer, from 1.
@@ -24,12 +25,12 @@ pub(super) type BatchNumber = usize;
 /// The changes of consecutive batches.
 #[derive(Default)]
 pub(super) struct Buffer {
-    /// For each key, the place of its newest version in `versions`.
+    /// For each table, maps a key to the index of its newest version in `versions`.
     keys: [BTreeMap<InlineKey, usize>; Table::ALL.len()],
     versions: Vec<KeyVersion>,
-    /// The bytes of all values. One allocation is freed much faster than one for each.
+    /// The bytes of all values, concatenated. Freeing one allocation is much faster than freeing an allocation per value.
     values: Vec<u8>,
-    /// Deleted ranges. They hide keys of older buffers and of the database.
+    /// Deleted key ranges. Reads ignore any keys in these ranges that older buffers or the database still contain.
     ranges: Vec<DeletedRange>,
     deletions: [usize; Table::ALL.len()],
     key_bytes: usize,
@@ -39,9 +40,9 @@ pub(super) struct Buffer {
 
 struct KeyVersion {
     batch: BatchNumber,
-    /// Place in `values`, or `None` for a deletion.
+    /// Byte range of the value in `Buffer::values`, or `None` for a deletion.
     value: Option<Range<usize>>,
-    /// Place of the version before, in `versions`.
+    /// Index of the key's previous version in `Buffer::versions`.
     older: Option<usize>,
 }
 
@@ -53,12 +54,13 @@ pub(super) struct DeletedRange {
     pub(super) to: Vec<u8>,
 }
 
-/// What all batches of a buffer do to a key.
+/// The combined effect that all batches in a buffer have on one key.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum NetChange<'a> {
     Put(&'a [u8]),
     Deleted,
-    /// Put first, and deleted last. Most likely the key did not exist before either.
+    /// This buffer's first change to the key was a write, and its last change was a deletion. The key most likely does not exist in the
+    /// database either.
     Transient,
 }
 
@@ -76,12 +78,13 @@ pub(super) struct ScanQuery<'a> {
 pub(super) type IsKeyOverriddenFn<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 impl Buffer {
-    /// Returns an empty buffer for the batches after a log position.
+    /// Returns an empty buffer for the batches that follow the log position `applied`.
     pub(super) fn new(applied: AppliedState) -> Self {
         Self { applied, ..Self::default() }
     }
 
-    /// Returns an empty buffer for the batches after this one's. It most likely needs as much space, and is not copied while it grows.
+    /// Returns an empty buffer to follow this buffer. It reserves a little more space than this buffer uses, so that it probably needs no
+    /// reallocation.
     pub(super) fn new_next_buffer(&self) -> Self {
         Self {
             versions: Vec::with_capacity(self.versions.len() + self.versions.len() / 8),
@@ -90,7 +93,7 @@ impl Buffer {
         }
     }
 
-    /// Returns the number of the newest batch, or 0 if there is none.
+    /// Returns the number of the newest batch, or 0 if the buffer is empty.
     pub(super) fn newest_batch_number(&self) -> BatchNumber {
         self.batches
     }
@@ -100,7 +103,7 @@ impl Buffer {
         &self.applied
     }
 
-    /// Whether the next batch belongs into a new buffer.
+    /// Whether this buffer is full, so that the next batch must go into a new buffer.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
         self.key_bytes + self.values.len() + size_of_val(self.versions.as_slice()) >= bytes_max
             || self.ranges.len() >= RANGE_DELETIONS_MAX
@@ -146,7 +149,8 @@ impl Buffer {
         std::iter::successors(self.versions.get(newest), |version| self.versions.get(version.older?))
     }
 
-    /// Returns the value of a key after a batch: `Some(None)` if it is deleted, `None` if only later batches change it.
+    /// Returns a key's value as of `batch`. Returns `Some(None)` if the key is deleted, and `None` if all its versions in this buffer come
+    /// from later batches.
     fn value_at_batch(&self, newest: usize, batch: BatchNumber) -> Option<Option<&[u8]>> {
         let version = self.key_versions(newest).find(|version| version.batch <= batch)?;
         Some(version.value.clone().map(|place| &self.values[place]))
@@ -157,7 +161,8 @@ impl Buffer {
         self.ranges.iter().filter(applies)
     }
 
-    /// Returns the value of a key after a batch: `Some(None)` if it is deleted, `None` if it is unchanged.
+    /// Returns the value of a key as of `batch`. Returns `Some(None)` if the key is deleted, and `None` if this buffer has not changed the
+    /// key up to that batch.
     pub(super) fn get(&self, table: Table, key: &[u8], batch: BatchNumber) -> Option<Option<&[u8]>> {
         let newest = self.keys[table as usize].get(&InlineKey::new(key));
         newest.and_then(|newest| self.value_at_batch(*newest, batch)).or_else(|| {
@@ -167,7 +172,7 @@ impl Buffer {
         })
     }
 
-    /// Returns the pairs that this buffer has put up to a batch. The range must not be empty.
+    /// Returns the key-value pairs in this buffer that match `query`, as of `batch`. The query's key range must not be empty.
     pub(super) fn scan(&self, query: ScanQuery<'_>, batch: BatchNumber, is_hidden: IsKeyOverriddenFn<'_>) -> Vec<Pair> {
         let keys = self.keys[query.table as usize].range(InlineKey::new(query.from)..InlineKey::new(query.to));
         let pair = |(key, newest): (&InlineKey, &usize)| {
@@ -182,7 +187,7 @@ impl Buffer {
         }
     }
 
-    /// Returns the parts of a query's range that no range deletion up to a batch covers, in the order of the scan.
+    /// Returns the parts of the query's key range that no range deletion covers as of `batch`. The parts are in scan order.
     pub(super) fn undeleted_ranges(&self, query: ScanQuery<'_>, batch: BatchNumber) -> Vec<Range<Vec<u8>>> {
         let mut deleted: Vec<&DeletedRange> = self.deleted_ranges_at_batch(query.table, batch).collect();
         deleted.sort_by_key(|range| &range.from);
@@ -199,7 +204,7 @@ impl Buffer {
         parts
     }
 
-    /// Returns the keys with `from <= key < to` that have a value after all batches, in order. The range must not be empty.
+    /// Returns, in order, the keys in `from..to` that still have a value after this buffer's newest batch. The range must not be empty.
     pub(super) fn live_keys(
         &self,
         table: Table,
@@ -229,7 +234,7 @@ impl Buffer {
         })
     }
 
-    /// Returns an upper bound of the size of the changes as a batch of RocksDB, without range deletions.
+    /// Returns an upper bound for the size of a RocksDB write batch that holds this buffer's changes. Range deletions are not counted.
     pub(super) fn batch_bytes(&self) -> usize {
         self.key_bytes + self.values.len()
     }

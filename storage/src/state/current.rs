@@ -1,4 +1,5 @@
-//! The file CURRENT: the number of the folder that holds the tables, replaced atomically when the tables are replaced.
+//! The file CURRENT, which contains the number of the folder that holds the tables. When the tables are replaced, the file is rewritten
+//! atomically.
 
 use crate::error::{REMEDY_REBUILD, Result, StorageError};
 use crate::files;
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 const FILE: &str = "CURRENT";
 
-/// The number of the current folder. Each new folder gets a higher number.
+/// Points to the numbered folder that holds the current tables. Each new folder gets a higher number.
 pub(crate) struct CurrentFolderPointer {
     state: PathBuf,
     number: Option<u64>,
@@ -32,7 +33,8 @@ impl CurrentFolderPointer {
         Ok(Self { state: state.to_owned(), number })
     }
 
-    /// Returns the current number, or `None` if there are no tables yet or an operator removed them for a rebuild.
+    /// Returns the number of the folder that holds the current tables. Returns `None` if there are no tables yet, or if an operator removed
+    /// them for a rebuild.
     pub(crate) fn number(&self) -> Option<u64> {
         self.number
     }
@@ -42,13 +44,13 @@ impl CurrentFolderPointer {
         self.state.join(self.number.unwrap_or(0).to_string())
     }
 
-    /// Returns the number and the folder for the next tables.
+    /// Returns the number and path of the folder in which to create the next set of tables.
     pub(crate) fn next_folder(&self) -> (u64, PathBuf) {
         let number = self.number.unwrap_or(0) + 1;
         (number, self.state.join(number.to_string()))
     }
 
-    /// Durably makes `number` the current folder.
+    /// Makes the folder named `number` the current folder, and syncs this change to disk.
     pub(crate) fn switch_to(&mut self, number: u64) -> Result<()> {
         files::sync_dir(&self.state)?;
         files::replace_file_atomically(&self.state.join(FILE), format_contents(number).as_bytes())?;
@@ -56,7 +58,7 @@ impl CurrentFolderPointer {
         Ok(())
     }
 
-    /// Removes all other folders: replaced or incomplete tables.
+    /// Removes all numbered folders except the current folder. They hold replaced or incomplete tables.
     pub(crate) fn remove_other_folders(&self) -> Result<()> {
         let own = self.number.map(|n| n.to_string());
         for name in files::list_names(&self.state)? {

@@ -15,9 +15,9 @@ use sched_core::tables::codec::{self, Kind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The only key in the default column family.
+/// Key under which the applied log position is stored. It is the only key in the default column family.
 const KEY_APPLIED: &[u8] = b"applied";
-/// Size of a batch in addition to its changes: the header and the log position.
+/// Bytes that a write batch needs for its header and the log position, in addition to its changes.
 const BATCH_OVERHEAD: usize = 512;
 
 /// An open database of state tables.
@@ -42,14 +42,15 @@ impl StateDb {
         let scratch = ScratchDir::new(folder.clone())?;
         let db = Self::new(ctx.shared.open_state(&folder, true, REMEDY_REBUILD)?, folder, ctx);
         db.write(Self::new_write_batch(0, &AppliedState::default()))?;
-        // From here on, a missing `applied` record means damage.
+        // Flush the `applied` record before switching to these tables, because current tables that lack this record count as damaged.
         db.flush()?;
         scratch.keep();
         current.switch_to(number)?;
         Ok(db)
     }
 
-    /// Creates tables from a verified snapshot and durably makes them current. `remedy` is for a snapshot that cannot be used.
+    /// Creates tables from a verified snapshot and durably makes them current. If the snapshot cannot be used, the error includes `remedy`
+    /// as advice.
     pub(crate) fn from_snapshot(
         ctx: &GroupContext,
         current: &mut CurrentFolderPointer,
@@ -75,7 +76,7 @@ impl StateDb {
     }
 
     pub(super) fn db(&self) -> Result<&DB> {
-        // Only `drop` takes it.
+        // The error should never occur, because only `drop` sets `db` to `None`.
         self.db.as_ref().ok_or_else(|| StorageError::precondition_violated(&self.folder, "the tables are closed"))
     }
 
@@ -88,7 +89,8 @@ impl StateDb {
         rocks::convert_error(&self.folder, action, e, REMEDY_REBUILD)
     }
 
-    /// Returns a batch with a log position, and with space for its changes, so that it is not copied while it grows.
+    /// Returns a write batch that stores the log position `applied`. It reserves `bytes` for the changes, so that adding them needs no
+    /// reallocation.
     pub(super) fn new_write_batch(bytes: usize, applied: &AppliedState) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity_bytes(BATCH_OVERHEAD + bytes);
         batch.put(KEY_APPLIED, codec::encode(Kind::Applied, applied));
@@ -144,7 +146,7 @@ impl Drop for StateDb {
         }
         drop(self.db.take());
         if remove && let Err(e) = files::remove_tree(&self.folder) {
-            // The next start removes it.
+            // A warning is enough, because the folder is removed when the node next starts.
             tracing::warn!(error = %e, "could not remove replaced tables");
         }
     }

@@ -1,59 +1,63 @@
 //! Gaps: key ranges of a table that are known to be empty.
 //!
-//! Most tables are queues: keys are added at one end and removed at the other. RocksDB keeps a tombstone for each removed
-//! key until a compaction drops it, and every scan reads them all. After some hundred thousand runs, reading the head of
-//! the queue would take tens of milliseconds. So a scan that read many tombstones records the gap, and later scans skip it.
+//! Most tables are queues: keys are added at one end and removed at the other. RocksDB keeps a tombstone for each removed key until a
+//! compaction drops it, and every scan reads them all. After some hundred thousand runs, reading the head of the queue would take tens of
+//! milliseconds. So a scan that read many tombstones records the gap, and later scans skip it.
 //!
-//! Gaps belong to one unchanging state of the database. The next state inherits them, without the keys that were put in between.
+//! Gaps are valid for one snapshot of the database. The next snapshot inherits the gaps, split at the keys that were written in the
+//! meantime.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-/// Minimum number of consecutive tombstones worth recording. Reading fewer is cheaper than a seek.
+/// Minimum number of consecutive tombstones for which a scan records an empty key range. Stepping over fewer tombstones is cheaper than
+/// seeking past them.
 pub(super) const GAP_TOMBSTONES_MIN: u64 = 32;
-/// Maximum number of gaps per table. Beyond it, the gap that saves the least is dropped.
+/// Maximum number of gaps (empty key ranges) per table. If there are more, the gap that skips the fewest tombstones is dropped.
 const GAPS_MAX: usize = 64;
-/// Number of new keys at which a gap is split. With more, it loses the part between these and the last one.
+/// A gap (empty key range) is split at each key that is written into it, up to this many keys. If there are more keys, the range from the
+/// last split to the greatest new key no longer counts as empty.
 const SPLIT_KEYS_MAX: usize = 16;
 
-/// Gaps of one table at one point in time.
+/// The key ranges (gaps) that are known to be empty in one table at one point in time.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub(super) struct EmptyKeyRanges {
-    /// First key of each gap, with the gap's end (exclusive) and the number of tombstones it skips.
+    /// Maps the start of each empty range to its exclusive end and the number of tombstones in it.
     ranges: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
 }
 
-/// A gap found by a scan.
+/// An empty key range that a scan has found.
 pub(super) struct FoundEmptyRange {
     pub(super) from: Vec<u8>,
     pub(super) to: Vec<u8>,
     pub(super) skipped: u64,
 }
 
-/// Returns the first key after `key`.
+/// Returns the smallest possible key that is greater than `key`.
 pub(super) fn successor_key(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
 impl EmptyKeyRanges {
-    /// Returns the end of the gap that contains `at`.
+    /// Returns the end of the empty key range that contains the key `at`, if there is such a range.
     pub(super) fn gap_end(&self, at: &[u8]) -> Option<&[u8]> {
         let (_, (end, _)) = self.ranges.range::<[u8], _>((Unbounded, Included(at))).next_back()?;
         (at < end.as_slice()).then_some(end)
     }
 
-    /// Returns the start of the gap that contains `end` or ends there.
+    /// Finds the empty key range that contains the key `end` or ends at that key, and returns the range's start.
     pub(super) fn gap_start(&self, end: &[u8]) -> Option<&[u8]> {
         let (start, (range_end, _)) = self.ranges.range::<[u8], _>((Unbounded, Excluded(end))).next_back()?;
         (end <= range_end.as_slice()).then_some(start)
     }
 
-    /// Adds a gap and merges it with those that touch or overlap it.
+    /// Adds a gap, which is a range that contains no keys. Merges it with existing gaps that touch or overlap it.
     fn insert(&mut self, mut from: Vec<u8>, mut to: Vec<u8>, mut saves: u64) {
         if from >= to {
             return;
         }
-        // Existing gaps do not touch each other, so the ones to merge are the last ones that begin at or before the new gap's end.
+        // Search backwards from the end of the new gap. Existing gaps do not touch each other, so the search can stop at the first gap that
+        // ends before the new gap starts.
         while let Some((start, (end, _))) =
             self.ranges.range::<[u8], _>((Unbounded, Included(to.as_slice()))).next_back()
             && *end >= from
@@ -74,7 +78,8 @@ impl EmptyKeyRanges {
         }
     }
 
-    /// Returns the gaps after keys were put. `put_in` returns those in a range, in order.
+    /// Returns the empty ranges that remain after new keys were written. `put_in(from, to)` must return the new keys in that range, in
+    /// ascending order.
     pub(super) fn split_at_keys<K: DoubleEndedIterator<Item = Vec<u8>>>(
         &self,
         put_in: impl Fn(&[u8], &[u8]) -> K,
@@ -83,7 +88,8 @@ impl EmptyKeyRanges {
         for (start, (end, saves)) in &self.ranges {
             let (mut keys, mut from, mut saves) = (put_in(start, end), start.clone(), *saves);
             for (number, key) in keys.by_ref().take(SPLIT_KEYS_MAX).enumerate() {
-                // Queues get new keys at their ends, so most tombstones are before the first key or after the last.
+                // The new keys split the range into parts. Assume that half of the range's tombstones lie before the first new key, and
+                // half after the last. This is a good estimate, because queues get new keys at their ends.
                 let share = if number == 0 { saves / 2 } else { 0 };
                 saves -= share;
                 rest.insert(std::mem::replace(&mut from, successor_key(&key)), key, share);

@@ -1,13 +1,14 @@
-//! The state tables: a function of the log, stored so that a restart does not replay the whole log.
+//! The state tables. Their content is derived entirely from the log. They are stored so that a restart does not have to replay the whole
+//! log.
 //!
-//! Table writes are not synced and have no write-ahead log, because the Raft log already serves as one: after a crash, its
-//! entries are applied again. Each batch records its log position, and all column families are flushed together
-//! (`atomic_flush`). So after a crash the tables are in a consistent earlier state with a known position. The log is purged
-//! only up to a durable snapshot, and taking a snapshot flushes the tables, so they never end before the log begins, unless
-//! a file is lost. A write-ahead log would write every change twice, only to avoid replaying what was in the write buffers.
+//! Table writes are not synced and have no write-ahead log, because the Raft log already serves as one: after a crash, its entries are
+//! applied again. Each batch records its log position, and all column families are flushed together (`atomic_flush`). So after a crash the
+//! tables are in a consistent earlier state with a known position. The log is purged only up to a durable snapshot, and taking a snapshot
+//! flushes the tables. So the log still has every entry that the tables lack, unless a file is lost. A write-ahead log would write every
+//! change twice, only to avoid replaying what was in the write buffers.
 //!
 //! A batch goes to a write-back buffer in memory first (`buffer.rs`). A full buffer is written to RocksDB as one batch, in the background
-//! (`writer.rs`). A view reads the two newest buffers, and below them the database as it was before these (`view.rs`, `base.rs`).
+//! (`writer.rs`). A view reads the two newest buffers, and below them the database as it was before those buffers (`view.rs`, `base.rs`).
 
 mod base;
 mod buffer;
@@ -33,7 +34,7 @@ use std::sync::Arc;
 use view::{LayeredView, Layers};
 use writer::Writer;
 
-/// Subfolder of the tables in the group's folder.
+/// Name of the subfolder that holds the tables, inside the Raft group's folder.
 const FOLDER: &str = "state";
 
 /// A handle to the tables.
@@ -43,7 +44,7 @@ pub(crate) struct RocksState {
 }
 
 struct Inner {
-    /// The layers of the writer, for readers.
+    /// The writer's current buffers and database snapshot, published here so that readers need no lock.
     layers: ArcSwap<Layers>,
     /// Locked while tables are written or replaced, so that no batch is written to replaced tables.
     writing: Mutex<(Writer, CurrentFolderPointer)>,
@@ -57,13 +58,14 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes all batches so far to the database, and returns it. Other batches can be added meanwhile.
+    /// Writes all buffered batches to the database, and returns the database. New batches can be added meanwhile.
     fn write_buffers_to_database(&self) -> Result<Arc<StateDb>> {
         let before = self.writing.lock().0.pending_buffer_flush();
         before.finish()?;
         let last = {
             let writer = &mut self.writing.lock().0;
-            // Otherwise the buffer is sealed already, or the tables are replaced.
+            // Rotate only if the pending flush is still the same. If it has changed, another thread has already rotated the buffer or
+            // replaced the tables.
             if Arc::ptr_eq(&writer.pending_buffer_flush(), &before) {
                 self.rotate_write_buffer(writer)?;
             }
@@ -95,7 +97,8 @@ impl RocksState {
         if applied.index() < purged.map(|p| p.index) {
             let snapshot = find_covering_snapshot(&folder, &applied, purged, snapshots)?;
             tracing::warn!(snapshot = %snapshot.manifest().id, "rebuilding tables from snapshot and log");
-            // Without this snapshot, nothing here has the entries that the log no longer has.
+            // If this snapshot is damaged, the node must rejoin the cluster, because it has no other copy of the data from the purged log
+            // entries.
             snapshot.verify(REMEDY_REJOIN)?;
             db = StateDb::from_snapshot(ctx, &mut current, &snapshot, REMEDY_REJOIN)?;
         }
@@ -109,7 +112,8 @@ impl RocksState {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Creates a checkpoint with at least all batches so far, in a new folder, and returns its log position.
+    /// Creates a RocksDB checkpoint in the new folder `to`, and returns the checkpoint's log position. It includes at least all batches
+    /// written before the call.
     pub(crate) fn checkpoint(&self, to: &std::path::Path) -> Result<AppliedState> {
         self.inner.write_buffers_to_database()?.checkpoint(self.context(), to)
     }
@@ -123,7 +127,7 @@ impl RocksState {
         writer.layers().open.read().is_full(bytes_max)
     }
 
-    /// Atomically replaces the tables with those of a stored, verified snapshot. Durable when this returns.
+    /// Atomically replaces the tables with the contents of a stored, verified snapshot. The change is durable when this returns.
     pub(crate) fn replace(&self, snapshot: &StoredSnapshot) -> Result<()> {
         let (writer, current) = &mut *self.inner.writing.lock();
         let db = StateDb::from_snapshot(&self.inner.context, current, snapshot, REMEDY_DROP_SNAPSHOT)?;
@@ -159,7 +163,8 @@ impl StateStore for RocksState {
     }
 }
 
-/// Returns the newest snapshot if it covers the gap between the tables and the log.
+/// Returns the newest snapshot, provided that it includes all entries that were purged from the log. Such a snapshot supplies the entries
+/// that the tables lack.
 fn find_covering_snapshot(
     folder: &std::path::Path,
     applied: &AppliedState,

@@ -10,28 +10,29 @@ use std::sync::Arc;
 
 type ReadResult<T> = Result<T, StorageFault>;
 
-/// A buffer that views read while batches are added. No lock is held during a read of the disk.
+/// A buffer that views can read while new batches are being added to it. A view never holds the buffer's lock while it reads from disk.
 pub(super) type SharedBuffer = Arc<RwLock<Buffer>>;
 
-/// The parts of the tables, the newest first.
+/// The layers that together hold the tables' data, from newest to oldest.
 pub(super) struct Layers {
     /// The buffer that gets new batches.
     pub(super) open: SharedBuffer,
-    /// The buffer before it, which is written to the database in the background. Afterwards it serves as a cache.
+    /// The previous buffer, which takes no more batches. It is written to the database in the background, and afterwards serves as a cache.
     pub(super) sealed: SharedBuffer,
-    /// The database as it was before both buffers.
+    /// A snapshot of the database that does not include the changes in either buffer.
     pub(super) base: Arc<DatabaseSnapshotLayer>,
 }
 
-/// A consistent, owned view of the tables. Cheap to take. Keeps its buffers in memory, and replaced tables on disk, until it is dropped.
+/// A consistent, owned view of the tables, which is cheap to create. Until it is dropped, its buffers stay in memory, and its tables stay
+/// on disk even if they are replaced.
 pub(super) struct LayeredView {
     layers: Arc<Layers>,
-    /// The newest batch of the open buffer that the view shows.
+    /// Number of the newest batch that this view can see in the open buffer.
     batch: BatchNumber,
     reach: ReadScope,
 }
 
-/// A buffer, and its newest batch that counts.
+/// A buffer, and the number of the newest batch in it that the view may see.
 type Layer<'a> = (&'a SharedBuffer, BatchNumber);
 
 impl LayeredView {
@@ -60,7 +61,8 @@ impl LayeredView {
         pairs.map_err(|e| StorageFault::Storage(e.to_string()))
     }
 
-    /// Returns the pairs of the first of `buffers`, merged with those below it that it leaves unchanged.
+    /// Scans the first buffer in `buffers`, and merges the result with the key-value pairs from the older buffers and the database. A
+    /// change in a newer layer hides the key in all older layers.
     fn merge_layers(
         &self,
         buffers: &[Layer<'_>],
@@ -74,7 +76,7 @@ impl LayeredView {
         let (table, limit) = (query.table, query.limit);
         let mut rest = query;
         if let Some((last, _)) = pairs.get(limit - 1) {
-            // The buffer alone fills the limit, so the lower layers need not be scanned beyond its last key.
+            // The buffer already supplies `limit` pairs, so the scan of the lower layers can stop at the key of the last pair.
             *(if query.is_descending { &mut rest.from } else { &mut rest.to }) = last;
         }
         let parts = buffer.read().undeleted_ranges(rest, batch);

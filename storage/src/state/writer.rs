@@ -9,14 +9,15 @@ use parking_lot::RwLock;
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
-/// The write of a sealed buffer to the database.
+/// A job that writes a sealed buffer to the database. A buffer is sealed once it takes no more batches.
 pub(super) struct BufferFlush {
     layers: Arc<Layers>,
     written: OnceLock<Result<Arc<DatabaseSnapshotLayer>>>,
 }
 
 impl BufferFlush {
-    /// Returns the database with the sealed buffer. The first caller writes it, and the others wait.
+    /// Writes the sealed buffer to the database, and returns a snapshot that includes its changes. Only the first caller does the write.
+    /// Other callers wait for its result.
     pub(super) fn finish(&self) -> Result<Arc<DatabaseSnapshotLayer>> {
         let write = || {
             let sealed = self.layers.sealed.read();
@@ -51,7 +52,7 @@ impl Writer {
         &self.write_back.layers
     }
 
-    /// Returns the write of the sealed buffer.
+    /// Returns the job that writes the sealed buffer to the database. The job may already be finished.
     pub(super) fn pending_buffer_flush(&self) -> Arc<BufferFlush> {
         self.write_back.clone()
     }
@@ -61,10 +62,10 @@ impl Writer {
         self.write_back.written.get().is_none()
     }
 
-    /// Waits until the sealed buffer is written, then seals the open one and begins to write it.
+    /// Waits until the previous (sealed) buffer is in the database. Then seals the open buffer, and starts writing it in the background.
     ///
     /// # Errors
-    /// The sealed buffer could not be written. Nothing changes, and all later calls fail too.
+    /// Fails if the previous buffer could not be written. Nothing changes then, and all later calls fail too.
     pub(super) fn rotate_write_buffer(&mut self) -> Result<()> {
         let base = self.write_back.finish()?;
         self.join_flush_thread();
@@ -76,22 +77,22 @@ impl Writer {
         let write = move || {
             // Free the old buffer on this background thread, because that takes a millisecond.
             drop(before);
-            // The next call of `finish` gets the result.
+            // The result can be ignored here, because it is stored and the next call to `finish` returns it.
             let _ = next.finish();
         };
-        // Without a thread, the next call of `finish` does the work.
+        // Ignore a failure to start the thread, because the next call to `finish` then writes the buffer itself.
         self.thread = thread::Builder::new().name("write-back".to_owned()).spawn(write).ok();
         Ok(())
     }
 
     fn join_flush_thread(&mut self) {
-        // After a panic, the next call of `finish` repeats the work.
+        // Ignore a panic in the thread, because the next call to `finish` then writes the buffer again.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
 impl Drop for Writer {
-    /// Waits for the thread, which keeps the database open.
+    /// Waits for the flush thread, because the database stays open until that thread ends.
     fn drop(&mut self) {
         self.join_flush_thread();
     }

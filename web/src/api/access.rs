@@ -1,4 +1,4 @@
-//! Routes of tokens, namespaces, secrets, cluster keys and the audit log.
+//! HTTP routes for tokens, namespaces, secrets, cluster keys and the audit log.
 
 use super::call::call;
 use super::response::{Page, json_response, page_response};
@@ -13,7 +13,7 @@ use sched_trust::{Secret, Token};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-/// Lifetime of a token for a program, unless the request names another.
+/// Lifetime of a new token if the request does not specify a lifetime.
 const DEFAULT_TOKEN_LIFETIME_MS: u64 = 90 * 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -74,11 +74,11 @@ struct CreateToken {
     /// Role of the token
     #[schemars(extend("enum" = ["viewer", "runner", "submitter", "operator", "admin", "worker", "app"]))]
     role: String,
-    /// Only these namespaces
+    /// Restricts the token to these namespaces
     namespaces: Option<v1::AllowList>,
-    /// Only the tasks with these names, for a runner; without `namespaces`, those of `default`
+    /// Restricts a runner token to the tasks with these names; if `namespaces` is omitted, the namespace is `default`
     tasks: Option<v1::AllowList>,
-    /// Prefixes of worker names
+    /// Restricts the token to worker names with these prefixes
     workers: Option<v1::AllowList>,
     /// Queues that a worker may serve
     queues: Option<v1::AllowList>,
@@ -86,11 +86,11 @@ struct CreateToken {
     labels: Option<v1::AllowList>,
     /// Lifetime; 90d by default, and unlimited for workers and apps
     expires_in: Option<Duration>,
-    /// Calls per second that the leader accepts
+    /// Maximum calls per second that the leader accepts with this token
     calls_per_second_max: Option<u32>,
 }
 
-/// Creates a bearer token. Only this response contains the token, so a repeated request is rejected.
+/// Creates a bearer token. A retry with the same idempotency key is rejected, because the token is not stored and cannot be returned again.
 async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult {
     let role = body.role;
     let name = body.name.unwrap_or_default();
@@ -105,7 +105,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
         workers: body.workers,
         queues: body.queues,
         labels: body.labels,
-        // Tokens of workers do not expire by default, because nothing renews them on all those machines.
+        // Worker tokens do not expire by default, because nothing renews them automatically on the workers' machines.
         lifetime_ms: lifetime.or((!role.parse().is_ok_and(Role::is_for_workers)).then_some(DEFAULT_TOKEN_LIFETIME_MS)),
         calls_per_second_max: body.calls_per_second_max,
         ..v1::CreateTokenRequest::default()
@@ -117,7 +117,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
 
 #[derive(Deserialize, JsonSchema)]
 struct SecretValue {
-    /// The value, which no answer repeats
+    /// The secret's value; the API never returns it
     value: String,
 }
 
@@ -130,11 +130,11 @@ fn secret_request(_: &ParsedRequest, SecretValue { value }: SecretValue) -> Resu
 
 #[derive(Deserialize, JsonSchema)]
 struct AuditQuery {
-    /// Part of the log; `cluster` by default
+    /// Which audit log to read; `cluster` by default
     part: Option<AuditLogKind>,
     /// Only lines since this instant
     since: Option<InstantOrAge>,
-    /// Wait for a new line: at most 1m
+    /// How long to wait for a new line; at most 1m
     wait: Option<Duration>,
 }
 

@@ -1,4 +1,4 @@
-//! Routes of channels and problems. `GET /status` lists the problems.
+//! HTTP routes for notification channels and problems. The list of problems is served by `GET /status`.
 
 use super::call::call;
 use super::route::Route;

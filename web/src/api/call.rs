@@ -1,12 +1,13 @@
-//! Plain routes: those that fill one request, make one call, and respond with its reply.
+//! Plain routes. A plain route builds one gRPC request, makes one call, and responds with the reply.
 //!
-//! Such a route has no handler. Its row names the request and says where each field comes from, and ends with the form of the response:
+//! Such a route has no handler. Its entry in the route table names the request type, says where each field comes from, and ends with the
+//! kind of response:
 //!
 //! ```text
 //! call!(PUT "/channels/{channel}" SetChannelRequest { name: path, format: body }, "Sets a channel").document()
 //! ```
 //!
-//! Types and descriptions of the parameters are those of the `.proto` files. A field that the row does not name cannot be set over HTTP.
+//! Types and descriptions of the parameters come from the `.proto` files. A field that the entry does not name cannot be set over HTTP.
 //! Routes that make several calls, stream, or read task documents have handlers.
 
 use super::response::{Page, json_response, page_response, with_generation_etag};
@@ -21,7 +22,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Begins the row of a plain route. The source of a field is a method of [`PlainRoute`].
+/// Starts to define a plain route, which makes a single gRPC call. In each `field: source` pair, `source` names the [`PlainRoute`] method
+/// that reads the field from the HTTP request.
 macro_rules! call {
     (
         $method:ident $path:literal $request:ident $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
@@ -54,14 +56,14 @@ impl<R: UnaryRpc, T> Field<R, T> {
     }
 }
 
-/// Creates the initial gRPC request. The steps then fill in its fields.
+/// Creates the initial gRPC request. The route's `Step` functions then fill in the request's fields.
 type Start<R> = Box<dyn Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync>;
-/// Fills a part of a request.
+/// Fills in a part of the gRPC request from the HTTP request.
 type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync>;
-/// Builds the gRPC request for a task from options of type `T`, which the command line uses too.
+/// Builds the gRPC request for a task from options of type `T`. The command line uses the same option types.
 type ToMessage<T, R> = fn(&T, &str, &RequestScope<'_>) -> Result<R, Rejection>;
 
-/// A plain route that lacks only the form of its response.
+/// Builder for a route that makes a single gRPC call with the request `R`. Choosing the response completes the route.
 pub(super) struct PlainRoute<R> {
     route: Route,
     start: Start<R>,
@@ -71,7 +73,7 @@ pub(super) struct PlainRoute<R> {
 /// The name of a deleted object.
 #[derive(Serialize, JsonSchema)]
 struct DeletedObject {
-    /// Its name or id, as in the path.
+    /// Name or id of the deleted object, as given in the URL path.
     deleted: String,
 }
 
@@ -98,7 +100,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.step(move |input, request| read(input).map(|value| *place(request) = value))
     }
 
-    /// Makes the request with a function. The fields that the row names are set afterwards.
+    /// Sets the function that creates the gRPC request. The fields listed in `call!` are filled in afterwards.
     pub(super) fn request(
         mut self,
         read: impl Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync + 'static,
@@ -107,7 +109,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self
     }
 
-    /// Makes the request from a struct in the query.
+    /// Creates the gRPC request by parsing the query string as a `T` and passing it to `convert`.
     pub(super) fn query_struct<T: DeserializeOwned + JsonSchema>(
         mut self,
         convert: impl Fn(&ParsedRequest, T) -> Result<R, Problem> + Send + Sync + 'static,
@@ -116,7 +118,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.request(move |input| convert(input, input.query()?))
     }
 
-    /// Makes the request from a struct in the body.
+    /// Creates the gRPC request by parsing the HTTP body as a `T` and passing it to `convert`.
     pub(super) fn body_struct<T: DeserializeOwned + JsonSchema>(
         mut self,
         convert: impl Fn(&ParsedRequest, T) -> Result<R, Problem> + Send + Sync + 'static,
@@ -125,7 +127,8 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.request(move |input| convert(input, input.body()?))
     }
 
-    /// Makes the request for the task of the path. Its options are in the body of a POST, and otherwise in the query.
+    /// Creates the gRPC request for the task named in the URL path. The options `T` are read from the body for a POST, and from the query
+    /// string otherwise.
     pub(super) fn task_options<T: DeserializeOwned + JsonSchema + 'static>(self, to_message: ToMessage<T, R>) -> Self {
         let convert =
             move |input: &ParsedRequest, options: T| Ok(to_message(&options, &input.subject, &input.request_scope())?);
@@ -191,12 +194,12 @@ impl<R: UnaryRpc> PlainRoute<R> {
         })
     }
 
-    /// Responds with a document that is made of the request and the reply.
+    /// Responds with the JSON document that `view` builds from the HTTP request and the gRPC reply.
     pub(super) fn view<T: Serialize + JsonSchema + 'static>(self, view: fn(&ParsedRequest, R::Reply) -> T) -> Route {
         self.respond::<T>(move |input, reply| Ok(json_response(&view(input, reply))))
     }
 
-    /// Responds with the reply itself.
+    /// Uses the unchanged gRPC reply as the body of the HTTP response.
     pub(super) fn document(self) -> Route
     where
         R::Reply: Serialize + JsonSchema,
@@ -204,7 +207,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.view(|_, reply| reply)
     }
 
-    /// Responds with the reply, and its generation as `ETag`.
+    /// Responds with the reply, and sets the `ETag` header to the object's generation (version number).
     pub(super) fn versioned(self, generation: fn(&R::Reply) -> u64) -> Route
     where
         R::Reply: Serialize + JsonSchema,
@@ -217,7 +220,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.view(|input, _| DeletedObject { deleted: input.subject.clone() })
     }
 
-    /// Responds with a whole list, as its only page.
+    /// Responds with the whole list in a single page.
     pub(super) fn list<T: Serialize + JsonSchema + 'static>(
         self,
         name: &'static str,

@@ -1,4 +1,4 @@
-//! Routes of the scheduler as a whole: nodes, workers, spool, settings and calendars.
+//! HTTP routes for the scheduler as a whole: nodes, workers, spool, settings and calendars.
 
 use super::call::call;
 use super::route::{BodyKind, ParsedRequest, Route, parse_number};
@@ -77,14 +77,14 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-/// Returns the request for a change of the node in the path.
+/// Builds the request that applies a membership `change` to the node named in the URL path.
 fn change_member(input: &ParsedRequest, change: impl Fn(u64) -> Change) -> Result<v1::ChangeMembersRequest, Problem> {
     Ok(v1::ChangeMembersRequest { change: Some(change(parse_number("node", &input.subject)?)) })
 }
 
 #[derive(Deserialize, JsonSchema)]
 struct ReplaceNodeRequest {
-    /// Number of the node that votes instead
+    /// Id of the node that becomes a voter in place of the old node
     new: String,
 }
 
@@ -95,7 +95,7 @@ fn replace_node(input: &ParsedRequest, body: ReplaceNodeRequest) -> Result<v1::C
 
 #[derive(Deserialize, JsonSchema)]
 struct TransferLeadershipRequest {
-    /// Number of the node that leads now; if another one does, nothing happens
+    /// Id of the current leader; nothing happens if another node is the leader
     from: String,
 }
 
@@ -119,7 +119,7 @@ fn setting_param(key: &str, value: &Value) -> Result<v1::Param, Rejection> {
     }
 }
 
-/// Reads the settings of the body. `null` resets a setting to its built-in value.
+/// Reads the settings from the request body. `null` resets a setting to its built-in value.
 fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, Problem> {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
     for (key, value) in &input.fields {
@@ -139,26 +139,26 @@ fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, Problem
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
 struct Calendar {
-    /// Free text
+    /// Free-text description of the calendar
     description: String,
-    /// Zone of the days, by its IANA name; by default that of the file, or UTC
+    /// IANA time zone for the days; defaults to the iCalendar file's zone, or else UTC
     tz: String,
-    /// Whole days, for example 2027-12-24
+    /// Whole days on which tasks do not run, for example 2027-12-24
     #[schemars(extend("items" = { "type": "string", "format": "date" }))]
     days: Vec<String>,
-    /// Other times
+    /// Time intervals in which tasks do not run
     intervals: Vec<Interval>,
-    /// Address of an iCalendar file that the cluster reads now and every day, instead of days and intervals
+    /// URL of an iCalendar file to use instead of days and intervals; the cluster reads it immediately and once a day
     url: Option<String>,
-    /// With url: only events with one of these texts
+    /// Use only events that contain one of these strings; requires url
     only: Vec<String>,
-    /// With url: no events with one of these texts
+    /// Ignore events that contain one of these strings; requires url
     except: Vec<String>,
-    /// With url: days and intervals that stay open
+    /// Days and intervals in which tasks may run even if the iCalendar file excludes them; requires url
     open: Vec<String>,
-    /// With url: close the time outside of the events
+    /// Let tasks run only during the file's events; requires url
     invert: bool,
-    /// With url: refuse a file that cannot be read completely
+    /// Reject a file that cannot be read completely; requires url
     strict: bool,
 }
 

@@ -6,14 +6,15 @@ use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::{Rejection, Timestamp};
 use sched_proto::v1::{CallerKey, ClientKey, RequestKey, request_key};
 
-/// The header that carries the key, in both requests and responses.
+/// The header that carries the idempotency key, in both requests and responses.
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Maximum length of a caller's key. It leaves space for the suffix that is added for each item of a batch.
 const KEY_BYTES_MAX: usize = 200;
-/// Prefix of keys that the node makes. They are valid for ten minutes, so that the cluster need not remember them for a day.
+/// Prefix of the idempotency keys that a node generates. These keys are valid for only ten minutes, so the cluster can forget them sooner
+/// than callers' keys, which it stores for a day.
 const GENERATED_KEY_PREFIX: &str = "once";
 
-/// The key of one request.
+/// The idempotency key of one request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum IdempotencyKey {
     /// Given by the caller, and remembered for 24 h.
@@ -23,15 +24,15 @@ pub(super) enum IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// Returns the key of a request, or makes one.
+    /// Reads the idempotency key from the request headers, or generates a key if the header is missing.
     ///
     /// # Errors
-    /// The header is empty, too long, or has characters other than printable ASCII.
+    /// Fails if the header is empty, too long, or has characters other than printable ASCII.
     pub(super) fn from_headers(headers: &HeaderMap, now: Timestamp) -> Result<Self, Problem> {
         let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
             return Ok(Self::Made { expires_at: now.plus_millis(REQUEST_TTL_MS).as_millis(), nonce: rand::random() });
         };
-        // `to_str` lets tabs pass.
+        // Reject tabs explicitly, because `to_str` accepts them.
         let text = value.to_str().ok().filter(|text| !text.contains('\t'));
         let text = text.filter(|text| text.len() <= KEY_BYTES_MAX);
         // Some clients put the key in quotes.
@@ -41,7 +42,7 @@ impl IdempotencyKey {
         Ok(parse_generated_key(text).unwrap_or_else(|| Self::Given(text.to_owned())))
     }
 
-    /// Formats the key for the response header.
+    /// Formats the idempotency key as the value of a response header.
     pub(super) fn to_header_value(&self) -> Option<HeaderValue> {
         let text = match self {
             Self::Given(text) => text.clone(),
@@ -50,7 +51,8 @@ impl IdempotencyKey {
         HeaderValue::try_from(text).ok()
     }
 
-    /// Returns the key of a call. `namespace` is the one in which the caller's key is unique; empty for `default`.
+    /// Converts this key to the request key for a gRPC call. A key that the caller gave is scoped to `namespace`, where an empty string
+    /// means `default`.
     pub(super) fn to_request_key(&self, namespace: &str) -> RequestKey {
         let key = match self {
             Self::Given(key) => {
@@ -66,7 +68,7 @@ impl IdempotencyKey {
     }
 }
 
-/// Reads a key that a node has made for an earlier request.
+/// Parses a key that a node generated for an earlier request, and that the client now sends with its retry.
 fn parse_generated_key(text: &str) -> Option<IdempotencyKey> {
     let (expires_at, nonce) = text.strip_prefix(GENERATED_KEY_PREFIX)?.strip_prefix('-')?.split_once('-')?;
     Some(IdempotencyKey::Made {

@@ -1,8 +1,8 @@
 //! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
 //!
 //! [`table`] lists all routes. The router, the checks of parameters and the OpenAPI document are derived from that list, so they cannot
-//! disagree. Most routes are rows that [`mod@call`] serves; the others have a handler. Replies are serialized as they are, to the same JSON
-//! that the command line prints. Permissions and all other rules are left to the node.
+//! disagree. Most routes are declarative entries that [`mod@call`] serves. The other routes have their own handler function. Replies are
+//! serialized as they are, to the same JSON that the command line prints. Permissions and all other rules are left to the node.
 
 mod access;
 mod alerts;

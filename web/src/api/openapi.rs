@@ -42,7 +42,7 @@ fn build_document() -> Value {
             "description": "The calls of the gRPC API as JSON. docs/reference/http.md has examples.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
-        // Relative to this document, so that it holds behind any path prefix.
+        // The URL is relative to this document, so that it stays correct behind any path prefix.
         "servers": [{ "url": "../v1" }],
         "security": [{ "token": [] }],
         "paths": paths,
@@ -102,7 +102,7 @@ fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &
     operation
 }
 
-/// Returns the schema of a part of the path.
+/// Returns the JSON schema for the path parameter `name`.
 fn path_parameter_schema(name: &str) -> Value {
     match name {
         "run" => json!({ "type": "string", "pattern": "^[0-9]{1,19}:[0-9]{1,9}$" }),

@@ -11,9 +11,10 @@ use serde::Deserialize;
 
 /// Header with the number of the attempt.
 const ATTEMPT_HEADER: &str = "sched-attempt";
-/// Header with the position of the first byte. Reading continues at this number plus the bytes received.
+/// Header with the offset of the response's first byte within the run's output. To resume reading, a client adds the number of bytes
+/// received to this offset.
 const OFFSET_HEADER: &str = "sched-offset";
-/// Header that shows that the rest of the output is gone or out of reach.
+/// Header that is set if only the end of the output is available, because the earlier output is deleted or unreachable.
 const TAIL_ONLY_HEADER: &str = "sched-tail-only";
 
 pub(super) fn routes() -> Vec<Route> {
@@ -26,17 +27,17 @@ pub(super) fn routes() -> Vec<Route> {
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
 struct OutputQuery {
-    /// From 1; the newest by default
+    /// Attempt number, starting at 1; defaults to the newest attempt
     attempt: u32,
-    /// First byte
+    /// Offset of the first byte to read
     from: u64,
-    /// Only this many bytes from the end
+    /// Read only this many bytes from the end of the output
     tail: Option<u64>,
     /// Keep reading until the attempt has ended
     follow: bool,
 }
 
-/// Sends the output as it comes. After an error in the middle, the response is cut off, so that it does not look complete.
+/// Streams a run's output as it arrives. If an error occurs midway, the response is aborted, so that it does not look complete.
 async fn stream_run_output(input: &ParsedRequest, logs: OutputQuery) -> HandlerResult {
     let request = LogsRequest {
         run: Some(input.path_run()?),

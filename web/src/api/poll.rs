@@ -1,4 +1,4 @@
-//! The route of workers. `docs/reference/http-workers.md` has its rules.
+//! The route through which HTTP workers poll for work. `docs/reference/http-workers.md` describes the protocol.
 
 use super::raw_json;
 use super::response::encoded_json_response;
@@ -38,46 +38,46 @@ pub(super) fn routes() -> Vec<Route> {
 
 #[derive(Deserialize, JsonSchema)]
 struct PollQuery {
-    /// Longest wait for news; at most 2s, and 1s while the worker holds attempts
+    /// Maximum time to wait for new instructions; capped at 2s, or at 1s while the worker has attempts
     wait: Option<Duration>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Poll {
-    /// Name of the worker; unique among the connected ones
+    /// Name of the worker; must be unique among connected workers
     worker: String,
     /// 32 random hexadecimal digits, new at each start of the program
     instance: String,
-    /// Number of the request; it grows with each one
+    /// Sequence number; must increase with each request
     seq: u64,
-    /// Queues that it serves
+    /// Queues that the worker serves
     queues: Vec<String>,
-    /// Attempts at once; 0 drains the worker
+    /// Maximum number of concurrent attempts; 0 drains the worker
     slots: u32,
-    /// Attempts that it takes beyond its slots
+    /// Number of extra attempts that the worker accepts in advance, beyond its slots
     prefetch: Option<u32>,
-    /// Labels for placement
+    /// Labels by which tasks select this worker
     labels: Option<HashMap<String, String>>,
     /// Attempts that run or are prefetched
     running: Option<Vec<Object<RunningAttempt>>>,
-    /// Attempts whose end is not recorded yet
+    /// Attempts that have ended but that the cluster has not yet confirmed as recorded
     ended: Option<Vec<Object<EndedAttempt>>>,
-    /// Close the session; the worker holds nothing
+    /// Closes the session; the worker must have no attempts left
     leave: Option<bool>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct RunningAttempt {
-    /// Run and token, as in `start`.
+    /// Attempt id (run id and attempt token), as received in the `start` list.
     #[schemars(with = "String")]
     attempt: AttemptName,
     /// Percent done.
     progress: Option<u32>,
-    /// Progress in words.
+    /// Human-readable progress message.
     message: Option<Text>,
-    /// End of its output, if `send_output` asks for it.
+    /// Last part of the attempt's output; send it if `send_output` listed the attempt.
     output: Option<Text>,
     /// Bytes of output so far.
     output_size: Option<u64>,
@@ -86,30 +86,30 @@ struct RunningAttempt {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct EndedAttempt {
-    /// Run and token, as in `start`.
+    /// Attempt id (run id and attempt token), as received in the `start` list.
     #[schemars(with = "String")]
     attempt: AttemptName,
-    /// How it ended.
+    /// How the attempt ended.
     outcome: Outcome,
-    /// Explanation for people.
+    /// Human-readable explanation of the outcome.
     reason: Option<Text>,
-    /// At most 16 KiB.
+    /// The attempt's result as JSON; at most 16 KiB.
     #[schemars(with = "Option<Value>")]
     result: Option<IgnoredAny>,
-    /// The result as it was written.
+    /// The JSON bytes of `result`, exactly as the worker sent them.
     #[serde(skip)]
     raw_result: Vec<u8>,
-    /// With `failed`: whether the run gets its next try; true by default.
+    /// Whether the run may be retried if the outcome is `failed`; true by default.
     retry: Option<bool>,
-    /// With `snoozed`: the time until it starts again.
+    /// Time until the run starts again; only for the outcome `snoozed`.
     delay: Option<Duration>,
-    /// Milliseconds since 1970; by default its end.
+    /// Start time in milliseconds since 1970; defaults to the end time.
     started_at_ms: Option<i64>,
-    /// Milliseconds since 1970; by default now.
+    /// End time in milliseconds since 1970; defaults to now.
     ended_at_ms: Option<i64>,
-    /// End of its output; 16 KiB are kept.
+    /// Last part of the attempt's output; at most 16 KiB are kept.
     output: Option<Text>,
-    /// Bytes of all its output.
+    /// Total size of the attempt's output, in bytes.
     output_size: Option<u64>,
 }
 
@@ -135,7 +135,7 @@ impl<'de> Deserialize<'de> for Text {
     }
 }
 
-/// Run and token, as `42:3@1057.0`.
+/// Identifies an attempt by its run id and attempt token, for example `42:3@1057.0`.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(try_from = "String")]
 struct AttemptName(pb::Attempt);
@@ -158,71 +158,71 @@ fn format_attempt((run, token): (RunId, AttemptToken)) -> String {
     format!("{run}@{token}")
 }
 
-/// What a worker must change.
+/// The cluster's instructions to a worker that has polled.
 #[derive(Serialize, JsonSchema)]
 struct PollAnswer {
     /// Attempts to start, oldest first.
     start: Vec<AttemptToStart>,
-    /// Attempts to stop and to report.
+    /// Attempts that the worker must stop and then report as ended.
     stop: Vec<String>,
-    /// Attempts to forget.
+    /// Attempts whose end the cluster has recorded, so the worker can forget them.
     recorded: Vec<String>,
-    /// Running attempts whose output the next request is to carry.
+    /// Running attempts whose output the worker should include in its next request.
     send_output: Vec<String>,
 }
 
-/// An attempt of a run of a queue. Fields without a value are left out.
+/// An attempt that the worker should start, for a run from one of its queues. Fields without a value are left out.
 #[derive(Serialize, JsonSchema)]
 struct AttemptToStart {
-    /// Run and token.
+    /// Attempt id, which consists of the run id and the attempt token.
     attempt: String,
-    /// The same for all attempts.
+    /// Run id, which all attempts of the run share.
     run: String,
     /// Namespace of the task.
     namespace: String,
     /// Name of the task.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    /// The queue that it comes from.
+    /// The queue that the run comes from.
     queue: String,
-    /// A payload that is JSON.
+    /// The task's payload, if it is valid JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Value>")]
     payload: Option<String>,
-    /// A payload that is not JSON.
+    /// The task's payload in base64, if it is not valid JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
-    /// From 1.
+    /// Number of this attempt within the run, starting at 1.
     attempt_number: u32,
-    /// From 1; lost workers and snoozes do not count.
+    /// Try number, starting at 1; it does not increase after a snooze or a lost worker.
     try_number: u32,
-    /// When the run was to start, in milliseconds since 1970.
+    /// Scheduled start time of the run, in milliseconds since 1970.
     scheduled_at_ms: i64,
-    /// Longest time that it may run.
+    /// Maximum time that the attempt may run.
     #[serde(skip_serializing_if = "Option::is_none")]
     time_limit_ms: Option<u64>,
-    /// Longest time without progress.
+    /// Maximum time that the attempt may go without reporting progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     progress_timeout_ms: Option<u64>,
-    /// Time without contact after which the worker asks it to stop.
+    /// The worker asks the attempt to stop after this long without contact to the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     stop_after_ms: Option<u64>,
-    /// Time without contact after which the worker kills it.
+    /// The worker kills the attempt after this long without contact to the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     kill_after_ms: Option<u64>,
     /// Values of the task's parameters.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     params: BTreeMap<String, String>,
-    /// Results of the runs that it follows or needs, by task name.
+    /// Results of the upstream runs, by task name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     inputs: BTreeMap<String, Option<Value>>,
-    /// The run that it follows.
+    /// Id of the upstream run that triggered this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     follows: Option<String>,
     /// Newest result of an earlier attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_result: Option<Value>,
-    /// Its trace, as in the header of W3C's Trace Context.
+    /// The run's trace context, in the format of the W3C traceparent header.
     #[serde(skip_serializing_if = "Option::is_none")]
     traceparent: Option<String>,
 }
@@ -368,7 +368,8 @@ impl AttemptToStart {
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
         };
-        // Parsing also limits the nesting depth, so that one payload cannot make the whole response unreadable for a worker.
+        // The parser also rejects JSON that is nested too deeply. Such a payload is sent as Base64, because embedding it could make the
+        // whole response unreadable for the worker.
         let is_json = serde_json::from_slice::<Value>(&action.payload).is_ok();
         let payload = is_json.then(|| String::from_utf8_lossy(action.payload.trim_ascii()).into_owned());
         let is_binary = payload.is_none() && !action.payload.is_empty();

@@ -1,4 +1,4 @@
-//! Routes of queues.
+//! HTTP routes for queues.
 
 use super::call::call;
 use super::route::Route;

@@ -1,12 +1,12 @@
 //! Reads and writes parts of JSON verbatim. So payloads and results pass through a node unchanged, and a result is never parsed into a
 //! tree.
 //!
-//! `RawValue` of serde_json does the same, but `.cargo/deny.toml` forbids its feature.
+//! serde_json's `RawValue` does the same, but `.cargo/deny.toml` forbids the Cargo feature that enables it.
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-/// Returns the elements of a valid array, or the keys and values of a valid object in turn.
+/// Returns the raw elements of a JSON array. For a JSON object, it returns keys and values alternately. `json` must be valid.
 pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = json;
     std::iter::from_fn(move || {
@@ -20,7 +20,7 @@ pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Returns the value of a member of a valid object.
+/// Returns the raw value that a JSON object has for the key `name`. `object` must be valid JSON.
 pub(super) fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let mut parts = elements(object);
     loop {

@@ -20,7 +20,8 @@ pub(super) fn encoded_json_response(mut body: Vec<u8>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// Adds the generation of an object as its `ETag`. Generation 0 means that the object is gone, and adds no header.
+/// Sets the `ETag` header to an object's generation (version number). Sets no header for generation 0, which means that the object no
+/// longer exists.
 pub(super) fn with_generation_etag(response: Response, generation: u64) -> Response {
     let tag = (generation > 0).then(|| [(header::ETAG, format!("\"{generation}\""))]);
     (tag, response).into_response()

@@ -1,4 +1,4 @@
-//! A route of the API, and how a request becomes the input of its handler.
+//! Defines an API route, and parses an HTTP request into the input for the route's handler.
 
 use super::key::{IDEMPOTENCY_KEY, IdempotencyKey};
 use super::schema::Schema;
@@ -35,7 +35,8 @@ use tokio::sync::OwnedSemaphorePermit;
 const PARSED_VALUE_BYTES_MAX: usize = 320;
 /// JSON bodies up to this size are parsed on the current thread, which is faster than waking another thread.
 const INLINE_PARSE_BYTES_MAX: usize = 4096;
-/// Like [`INLINE_PARSE_BYTES_MAX`], for a body that is deserialized straight into a struct, which is much faster.
+/// Like [`INLINE_PARSE_BYTES_MAX`], but for a body that is deserialized directly into a struct. That is much faster, so the limit is
+/// higher.
 const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, Problem>;
@@ -44,8 +45,9 @@ type Handler = Box<dyn Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + 
 /// Returns the schema of a body.
 type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
-/// Declares a route with a handler. In order: method, path, gRPC calls, the handler with the structs that it takes from the `query` or
-/// `body`, the type of the response, and a summary.
+/// Declares a route that has a handler function. The arguments are, in order: the HTTP method, the path, the gRPC calls that the handler
+/// makes, the handler, the response type, and a summary. The parentheses after the handler list the structs that are parsed for it from the
+/// `query` or `body`.
 macro_rules! route {
     ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $response:ty, $summary:literal) => {
         Route::new(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary)
@@ -56,14 +58,14 @@ macro_rules! route {
 }
 pub(super) use route;
 
-/// Name of the parameter that many routes share.
+/// Name of the namespace parameter, which many routes share.
 const NAMESPACE: &str = "namespace";
 
-/// Help for `namespace` where it qualifies the names in a request.
+/// Help text for the `namespace` parameter on routes that use it to resolve the names in a request.
 pub(super) const NAMESPACE_OF_NAMES: &str = "Namespace of names; `default` by default";
-/// Help for `namespace` where it filters a list.
+/// Help text for the `namespace` parameter on routes that use it to filter a list.
 pub(super) const NAMESPACE_FILTER: &str = "Only this namespace";
-/// Help for `namespace` where it filters a list, or qualifies the parameter `task`.
+/// Help text for the `namespace` parameter on routes that use it either to filter a list or to resolve the name in the `task` parameter.
 pub(super) const NAMESPACE_OF_TASKS: &str = "Only this namespace; with a name in `task`, the namespace of that name";
 
 /// The declaration of a route. The router, the OpenAPI document and the checks of requests are derived from it.
@@ -71,14 +73,14 @@ pub(super) struct Route {
     pub(super) method: Method,
     /// Path without the prefix `/v1`.
     pub(super) path: &'static str,
-    /// The gRPC calls that it makes.
+    /// The gRPC calls that the route makes.
     pub(super) calls: &'static [Call],
     pub(super) summary: &'static str,
     pub(super) query: Schema,
-    /// Fields of the body, if it has a request struct.
+    /// Schema of the body's fields, if the body is parsed into a request struct.
     pub(super) fields: Schema,
     pub(super) body: BodyKind,
-    /// Whether it compares the generation with `If-Match`.
+    /// Whether the route supports `If-Match`, which is compared with the stored object's generation (version number).
     pub(super) compares: bool,
     pub(super) output: ResponseKind,
     pub(super) handler: Handler,
@@ -90,7 +92,7 @@ pub(super) enum BodyKind {
     Nothing,
     /// A JSON object with the fields of a request struct.
     Fields,
-    /// Like `Fields`, but the handler parses the body itself. The resulting struct is of bounded size, so no memory is reserved.
+    /// A JSON object that the handler parses itself. No memory is reserved for parsing, because the resulting struct has a bounded size.
     Unparsed,
     /// One task document.
     Task,
@@ -107,11 +109,11 @@ pub(super) enum BodyKind {
 /// Content of a response.
 #[derive(Clone, Copy)]
 pub(super) enum ResponseKind {
-    /// A document.
+    /// A single JSON document.
     One(SchemaFn),
-    /// A page of documents, under this name.
+    /// One page of a list of documents. The string is the JSON key under which the list appears.
     Page(&'static str, SchemaFn),
-    /// Text of this type.
+    /// Text with this content type.
     Text(&'static str),
 }
 
@@ -141,7 +143,7 @@ impl Route {
         Self { handler: Box::new(handler), output: ResponseKind::One(SchemaGenerator::subschema_for::<T>), ..self }
     }
 
-    /// Adds the fields of a request struct as parameters of the query, unless the path has them.
+    /// Adds the fields of the struct `T` as query parameters. Skips fields that are already path parameters.
     pub(super) fn query<T: JsonSchema>(mut self) -> Self {
         self.query.add::<T>();
         self.query.fields.retain(|name, _| !self.path.contains(&format!("{{{name}}}")));
@@ -155,7 +157,7 @@ impl Route {
         self
     }
 
-    /// Takes a request struct as the body.
+    /// Declares that the body is a JSON object with the fields of the struct `T`.
     pub(super) fn body<T: JsonSchema>(mut self) -> Self {
         self.fields.add::<T>();
         self.with_body_kind(BodyKind::Fields)
@@ -248,8 +250,8 @@ impl Route {
             let bytes = read_body(&input.parts, body).await?;
             let is_quick = bytes.len() <= INLINE_PARSE_BYTES_MAX && is_json(content_type(&input.parts));
             let memory = estimate_body_memory(&bytes, is_json(content_type(&input.parts)))?;
-            // A route that takes no body parses nothing, so it reserves no memory. A long wait would otherwise keep that memory from other
-            // requests.
+            // Reserve memory only if the route takes a body. Other routes parse nothing, and a request that waits for a long time would
+            // withhold the memory from other requests.
             if !matches!(self.body, BodyKind::Nothing) {
                 input.memory = Some(node.reserve_memory(memory)?);
             }
@@ -275,7 +277,7 @@ fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
     Ok(memory)
 }
 
-/// Reads a body. The node's server limits the time and memory that receiving it may take.
+/// Reads a request body. The node's server limits how long this may take and how much memory it may use.
 async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     let too_large = || {
         let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send the tasks in several requests");
@@ -292,7 +294,7 @@ async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     })
 }
 
-/// Returns the type of a body, without its parameters. A body without a type is JSON.
+/// Returns the request's content type, without parameters such as `charset`. Defaults to JSON if the header is missing.
 fn content_type(parts: &Parts) -> &str {
     let value = parts.headers.get(header::CONTENT_TYPE);
     let value = value.map_or("application/json", |value| value.to_str().unwrap_or_default());
@@ -349,15 +351,15 @@ fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem
         .map_err(|problem| Rejection::invalid("body", problem).into())
 }
 
-/// A precondition of a change on the stored object.
+/// A condition that the stored object must meet for a change to be applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Precondition {
     None,
-    /// `If-Match: "7"`: this generation.
+    /// `If-Match: "7"`: the object must have this generation (version number).
     Generation(u64),
-    /// `If-Match: *`: it exists.
+    /// `If-Match: *`: the object must exist.
     Exists,
-    /// `If-None-Match: *`: it does not exist.
+    /// `If-None-Match: *`: the object must not exist.
     Absent,
 }
 
@@ -376,7 +378,7 @@ impl Precondition {
             (Some("*"), None) => Ok(Self::Exists),
             (None, Some("*")) => Ok(Self::Absent),
             (Some(tag), None) => match tag.trim_matches('"').parse::<u64>() {
-                // Generations begin at 1.
+                // Reject 0, because generations begin at 1.
                 Ok(generation) if generation > 0 => Ok(Self::Generation(generation)),
                 _ => problem("If-Match", "the ETag of an answer, for example \"7\", or *"),
             },
@@ -384,10 +386,10 @@ impl Precondition {
         }
     }
 
-    /// Returns the generation that a call must find; 0 stands for an object that does not exist.
+    /// Returns the generation (version number) that the stored object must have. The value 0 means that the object must not exist.
     ///
     /// # Errors
-    /// `If-Match: *`, which calls cannot compare.
+    /// Fails for `If-Match: *`, because that condition cannot be expressed as a generation.
     pub(super) fn generation(self) -> Result<Option<u64>, Problem> {
         match self {
             Self::None => Ok(None),
@@ -405,7 +407,7 @@ impl Precondition {
 pub(super) struct ParsedRequest {
     pub(super) node: Arc<dyn Backend>,
     pub(super) parts: Parts,
-    /// The parameter of the path, such as the name of a task; empty if there is none. No route has two.
+    /// Value of the path parameter, such as a task name. Empty if the route has no path parameter. No route has more than one.
     pub(super) subject: String,
     pub(super) route: &'static Route,
     pub(super) query: Map<String, Value>,
@@ -418,14 +420,14 @@ pub(super) struct ParsedRequest {
     pub(super) condition: Precondition,
     /// The caller.
     pub(super) principal: Principal,
-    /// When the request arrived, by this node's clock.
+    /// Arrival time of the request, by this node's clock.
     pub(super) now: Timestamp,
     /// Keeps the memory for the parsed body reserved until the request is dropped.
     memory: Option<OwnedSemaphorePermit>,
 }
 
 impl ParsedRequest {
-    /// Takes the fields or the documents from a body.
+    /// Parses the body into `fields` or `documents`, depending on the kind of body that the route expects.
     fn parse_body(&mut self, bytes: &[u8]) -> Result<(), Problem> {
         let is_empty = bytes.trim_ascii().is_empty();
         let object = || parse_json_object(&self.parts, bytes);
@@ -433,7 +435,7 @@ impl ParsedRequest {
             BodyKind::Nothing if is_empty => {}
             BodyKind::Unparsed => {}
             BodyKind::Nothing => return Err(Problem::malformed("body", "this request has no body")),
-            // A request without fields needs no body.
+            // Treat an empty body as `{}`, so that a client that sets no fields can omit the body.
             BodyKind::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
             BodyKind::TaskSet if serde_json::from_slice::<[(); 0]>(bytes).is_ok() => {}
             BodyKind::Task if is_json(content_type(&self.parts)) => {
@@ -482,7 +484,8 @@ impl ParsedRequest {
         run_blocking_with_result(&*self.node, self.principal, work).await
     }
 
-    /// Makes a gRPC call. If the message needs a request key and has none, it gets the idempotency key of the HTTP request.
+    /// Makes a gRPC call. If the message needs a request key for deduplication and does not have one yet, the HTTP request's idempotency
+    /// key is used.
     pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
         self.transport().unary(request.with_request_key(|| self.key.to_request_key(""))).await
     }
@@ -496,13 +499,13 @@ impl ParsedRequest {
         to_wire::task_ref(&self.task_ref_from_path())
     }
 
-    /// Returns the run of the path, for example `42:3`.
+    /// Parses the run id in the URL path, for example `42:3`.
     pub(super) fn path_run(&self) -> Result<v1::RunId, Problem> {
         let run = self.subject.parse::<RunId>();
         run.map(to_wire::run_id).map_err(|error| Rejection::invalid("run", error.to_string()).into())
     }
 
-    /// Returns the namespace of names, which is `default` unless the query has another.
+    /// Returns the namespace in which the request's names are resolved: the `namespace` query parameter, or else `default`.
     pub(super) fn namespace(&self) -> &str {
         self.request_scope().namespace.unwrap_or("default")
     }
@@ -512,7 +515,7 @@ impl ParsedRequest {
         RequestScope { namespace: self.query.get(NAMESPACE).and_then(Value::as_str), now: self.now, zone: None }
     }
 
-    /// Returns the task of the path: digits are an id, everything else is a name.
+    /// Returns the task that the URL path refers to. A value that consists of digits is a task id, and any other value is a task name.
     pub(super) fn task_ref_from_path(&self) -> TaskRef {
         TaskRef::parse(&self.subject, self.namespace())
     }

@@ -1,4 +1,4 @@
-//! Routes of runs.
+//! HTTP routes for runs.
 
 use super::call::{PlainRoute, call};
 use super::response::{Page, json_response};
@@ -61,27 +61,28 @@ async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     Ok(json_response(&input.call_grpc(v1::GetRunRequest { run: Some(run) }).await?))
 }
 
-/// Result of a change of all runs that match a filter.
+/// Result of retrying or cancelling all runs that match a filter.
 #[derive(Serialize, JsonSchema, Debug)]
 struct BulkChangeResult {
-    /// Runs that were changed.
+    /// Number of runs that were changed.
     done: u64,
     /// Runs that could not be changed, each with the reason.
     skipped: Vec<SkippedRun>,
-    /// Where to continue with the next step. `null` when no run is left.
+    /// Cursor to pass in the next request, to change further runs. `null` when no run is left.
     next_cursor: Option<String>,
 }
 
 /// A run that was not changed.
 #[derive(Serialize, JsonSchema, Debug)]
 struct SkippedRun {
-    /// Its id.
+    /// Id of the run.
     run: v1::RunId,
-    /// A problem document.
+    /// The reason, in the same format as an error response.
     problem: Value,
 }
 
-/// Completes a route that applies `change` to one page of the runs that match its query.
+/// Finishes building a route for bulk changes. The route selects one page of runs by the request's query parameters, and applies `change`
+/// to these runs.
 fn change_matching(route: PlainRoute<v1::ChangeRunsRequest>, change: v1::RunChange) -> Route {
     route
         .query_struct(move |input, filter| {
@@ -94,7 +95,7 @@ fn change_matching(route: PlainRoute<v1::ChangeRunsRequest>, change: v1::RunChan
         .with_namespace_parameter(NAMESPACE_OF_TASKS)
 }
 
-/// Returns the reply with each failure as a problem document, which only HTTP has.
+/// Converts the gRPC reply to the HTTP result. Each failure becomes a problem document, which is the HTTP API's error format.
 fn bulk_result(_: &ParsedRequest, reply: v1::ChangeRunsReply) -> BulkChangeResult {
     let skipped = |v1::RejectedRun { run, failure }| SkippedRun {
         run: run.unwrap_or_default(),

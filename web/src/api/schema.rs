@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use serde_path_to_error::Segment;
 use std::collections::BTreeMap;
 
-/// The fields of request structs.
+/// The fields that a query string or body may contain, collected from request structs.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Schema {
     /// The schema of each field, by name.
@@ -37,10 +37,10 @@ impl Schema {
         self.fields.insert(name.to_owned(), field);
     }
 
-    /// Returns the values of a query, with the types of their fields.
+    /// Parses a query string, and converts each value to the JSON type that the schema declares for it.
     ///
     /// # Errors
-    /// A parameter is unknown or given twice.
+    /// Fails if a parameter is unknown or given twice.
     pub(super) fn read_query(&self, query: &str) -> Result<Map<String, Value>, Problem> {
         let mut values = Map::new();
         for (name, text) in form_urlencoded::parse(query.as_bytes()) {
@@ -60,7 +60,7 @@ impl Schema {
     /// Checks values against the schema, and drops each `null`, which counts as an omitted field.
     ///
     /// # Errors
-    /// A field is unknown, is required and missing, or is outside its range.
+    /// Fails if a field is unknown, is required and missing, or is outside its range.
     pub(super) fn check(&self, mut values: Map<String, Value>) -> Result<Map<String, Value>, Problem> {
         for (name, value) in &values {
             let field = self.field(name)?;
@@ -83,10 +83,10 @@ impl Schema {
         Ok(values)
     }
 
-    /// Takes a struct from checked values.
+    /// Deserializes a struct from values that were already checked against the schema.
     ///
     /// # Errors
-    /// A value has the wrong type or form.
+    /// Fails if a value has the wrong type or format.
     pub(super) fn deserialize<T: DeserializeOwned>(&self, values: &Map<String, Value>) -> Result<T, Problem> {
         serde_path_to_error::deserialize(values).map_err(|error| {
             let mut path = error.path().iter();
@@ -101,7 +101,7 @@ impl Schema {
         })
     }
 
-    /// Takes one field from checked values. An absent one has its default.
+    /// Deserializes one field from values that were already checked against the schema. Returns the type's default if the field is absent.
     pub(super) fn deserialize_field<T: DeserializeOwned + Default>(
         &self,
         values: &Map<String, Value>,
@@ -130,7 +130,7 @@ fn inline_schema<T: JsonSchema>() -> Value {
     T::json_schema(&mut settings.into_generator()).to_value()
 }
 
-/// Removes `null` and the default from a field's schema, and states the maximum of a number.
+/// Removes the `null` type and the default value from a field's schema. For an integer field, it adds an explicit maximum.
 fn normalize_field_schema(mut field: Value) -> Value {
     if let Some(kind) = field["type"].get(0).cloned() {
         field["type"] = kind;
@@ -157,7 +157,7 @@ fn parse_query_value(field: &Value, text: &str) -> Value {
         (Some("integer"), _) => text.parse::<u64>().map_or_else(|_| text.into(), Value::from),
         // Accept enum values in capitals too, because responses write them that way.
         _ if field.get("enum").is_some() => text.to_lowercase().into(),
-        // A plus sign that is not encoded arrives as a space.
+        // Turn spaces back into plus signs, because an unencoded `+` in a UTC offset arrives as a space.
         _ if is_instant => text.replace(' ', "+").into(),
         _ => text.into(),
     }

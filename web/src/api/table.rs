@@ -1,4 +1,4 @@
-//! The table of all routes. A test checks that each gRPC call has a route, or a stated reason to have none.
+//! The table of all routes. A test checks that each gRPC call either has a route or is listed as an exception, with a reason.
 
 use super::route::Route;
 use super::{access, alerts, cluster, openapi, output, poll, queues, runs, tasks, upcoming, watch};

@@ -1,4 +1,4 @@
-//! Routes of tasks.
+//! HTTP routes for tasks.
 
 use super::call::call;
 use super::key::IdempotencyKey;
@@ -29,9 +29,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Maximum number of tries to read a task's runs without its ledger changing meanwhile.
+/// Maximum number of times that a task's runs are read. The read is repeated if the task's ledger (its record of occurrences without a run)
+/// changed meanwhile.
 const LEDGER_READS_MAX: u32 = 5;
-/// Occurrences when the caller does not say how many.
+/// Number of upcoming occurrences to return if the request gives no `count`.
 const OCCURRENCES_DEFAULT: u32 = 5;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -43,7 +44,7 @@ pub(super) fn routes() -> Vec<Route> {
         route!(POST "/tasks" [Submit] submit(query: SubmitQuery) => v1::TaskReply, "Accepts a task")
             .with_namespace_parameter(NAMESPACE_OF_NAMES)
             .with_body_kind(BodyKind::Task),
-        // Not below `/tasks`, where any word can be the name of a task.
+        // The path is not `/tasks/batch`, because that would clash with a task named `batch`.
         route!(POST "/batch" [SubmitMany] submit_batch(query: SubmitQuery) => v1::TaskReply,
             "Accepts a list of up to 1000 tasks, each on its own")
         .with_namespace_parameter(NAMESPACE_OF_NAMES)
@@ -99,7 +100,7 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-/// Checks a document of a request.
+/// Validates a task document from a request, and converts it to a task.
 async fn check_document(input: &ParsedRequest, document: Document) -> Result<Result<Task, Rejection>, Problem> {
     let (zones, now, namespace) = (input.node.time_zones(), input.now, input.namespace().to_owned());
     let is_quick = document.is_quick_to_read();
@@ -112,7 +113,7 @@ async fn check_document(input: &ParsedRequest, document: Document) -> Result<Res
     Ok(check())
 }
 
-/// Checks the only document of a request.
+/// Validates and returns the task in the request body, which must contain exactly one task document.
 async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
     let Ok([document]) = <[Document; 1]>::try_from(input.take_documents()) else {
         return Err(Rejection::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
@@ -120,7 +121,7 @@ async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
     Ok(check_document(input, document).await??)
 }
 
-/// Checks the documents of a request. One invalid document rejects the whole request.
+/// Validates and returns the tasks in the request body. If any task document is invalid, the whole request is rejected.
 async fn read_tasks(input: &ParsedRequest) -> Result<Vec<Task>, Problem> {
     let documents = input.take_documents();
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
@@ -137,7 +138,8 @@ async fn read_tasks(input: &ParsedRequest) -> Result<Vec<Task>, Problem> {
     Ok(tasks)
 }
 
-/// Returns the request for a task, with its own key or else that of the HTTP request. `index` is its place in a batch.
+/// Builds the gRPC request that submits a task. The idempotency key is the task's `request_id` if that is set, and otherwise the HTTP
+/// request's `key`. `index` is the task's position in a batch.
 fn build_submit_request(task: &Task, key: &IdempotencyKey, index: Option<usize>) -> v1::SubmitRequest {
     let namespace = &task.spec.namespace;
     let key = match (&task.request_id, index) {
@@ -160,7 +162,7 @@ fn created_response<T: Serialize>(location: String, value: &T) -> Response {
 
 #[derive(Deserialize, JsonSchema)]
 struct SubmitQuery {
-    /// keep or replace: `policy.if_exists` for the tasks that have a name and do not state it
+    /// Default for `policy.if_exists` in named tasks that do not set it: keep or replace
     if_exists: Option<String>,
 }
 
@@ -179,7 +181,7 @@ impl SubmitQuery {
 async fn submit(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
     let mut task = read_task(input).await?;
     query.apply_to(std::slice::from_mut(&mut task))?;
-    // Libraries enqueue their jobs here, at a high rate, and nobody reads their warnings.
+    // Do not compute warnings for one-shot queue jobs, because job libraries submit such jobs at a high rate and nobody reads the warnings.
     let is_job = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
         && task.spec.action.queue.as_ref().is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
     let reply =
@@ -237,7 +239,7 @@ async fn put(input: &ParsedRequest) -> HandlerResult {
 
 #[derive(Deserialize, JsonSchema)]
 struct AppVersion {
-    /// The label `app-version` of the workers that have these tasks
+    /// Version of the application that defines these tasks, as in its workers' `app-version` label
     version: String,
 }
 
@@ -314,7 +316,8 @@ async fn list_occurrence_outcomes(
     let outcomes = input.call_grpc(request).await?;
     let mut lines = fetch_task(input).await?.ledger;
     let mut runs = Vec::new();
-    // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
+    // Repeat until the ledger is the same before and after the runs are read. A ledger line that is written between the reads would
+    // otherwise be missing from the list.
     for _ in 0..LEDGER_READS_MAX {
         let request = v1::ListRunsRequest { task: Some(input.path_task()), limit, ..v1::ListRunsRequest::default() };
         runs = input.call_grpc(request).await?.runs;
@@ -329,7 +332,7 @@ async fn list_occurrence_outcomes(
 
 #[derive(Deserialize, JsonSchema)]
 struct NextOccurrencesQuery {
-    /// Occurrences: at most 1000; 5 by default
+    /// Number of occurrences to return: at most 1000; 5 by default
     #[schemars(range(max = 1000))]
     count: Option<u32>,
     /// Only occurrences after this instant; now by default

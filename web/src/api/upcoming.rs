@@ -9,7 +9,7 @@ use sched_proto::v1::{self, MinutesRequest, TimelineRequest};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-/// Range when the caller names no end: one day.
+/// Length of the time range if the request gives no end: one day.
 const DEFAULT_RANGE_MS: i64 = 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -30,7 +30,7 @@ pub(super) fn routes() -> Vec<Route> {
 struct UpcomingQuery {
     /// Beginning of the range; now by default
     from: Option<Time>,
-    /// End of the range, or its length: 12h; a day by default
+    /// End of the range, or its length, such as 12h; one day by default
     to: Option<InstantOrAge>,
     /// Only tasks with this label; may be repeated
     label: Vec<Label>,
@@ -43,9 +43,9 @@ async fn list_upcoming_starts(
 ) -> HandlerResult {
     let scope = input.request_scope();
     let now = input.now.as_millis();
-    // `GET /v1/runs` covers the past.
+    // Start the range no earlier than now, because past runs are served by `GET /v1/runs`.
     let from = Time::optional_unix_ms(&range.from, "from", &scope)?.map_or(now, |from| from.max(now));
-    // A length of time counts from the beginning of the range.
+    // If `to` is a duration, it counts from the beginning of the range.
     let to = match range.to.as_ref().and_then(InstantOrAge::duration) {
         Some(length) => from.saturating_add(length.signed_ms()),
         None => {
@@ -71,7 +71,7 @@ async fn list_upcoming_starts(
 struct MinuteTotalsQuery {
     /// Beginning of the range; a day ago by default
     from: Option<InstantOrAge>,
-    /// End of the range; in a day by default
+    /// End of the range; one day from now by default
     to: Option<Time>,
 }
 

@@ -12,19 +12,20 @@ use serde::Deserialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Longest wait of one request. Proxies often end requests earlier.
+/// Maximum time that one request may wait. Proxies often time out sooner than this.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// Delay before a node that cannot answer is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct WaitQuery {
-    /// Answer when it has ended, at the latest after this time: 30s; at most 10m
+    /// Maximum time to wait for the task or run to end, such as 30s; at most 10m
     wait: Option<request::Duration>,
 }
 
 impl WaitQuery {
-    /// Waits until the subject has ended, if the request asks for it, for at most the requested time. A change of leader does not end the wait.
+    /// Waits until the task or run `subject` has ended, or the time in the `wait` parameter has passed. Returns at once if the request has
+    /// no such parameter. The wait continues across a change of leader.
     pub(super) async fn until_ended(&self, input: &ParsedRequest, subject: Subject) -> Result<(), Problem> {
         let Some(most) = self.wait.map(|wait| Duration::from_millis(wait.ms)) else {
             return Ok(());

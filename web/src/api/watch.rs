@@ -1,7 +1,7 @@
-//! Changes as server-sent events.
+//! Streams changes to tasks and runs as server-sent events.
 //!
-//! A client that was disconnected sends the id of its last event (`Last-Event-ID`, which browsers do by themselves), and any node continues from
-//! there.
+//! When a client reconnects, it sends the id of its last event in the `Last-Event-ID` header. Browsers do this automatically. Any node can
+//! resume the stream from that event.
 
 use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
 use axum::body::{Body, Bytes};
@@ -18,7 +18,7 @@ use serde_json::to_string;
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Asks reverse proxies not to buffer events.
 const BUFFERING_HEADER: &str = "x-accel-buffering";
-/// Event that only marks where a client can continue.
+/// Name of an event that reports no change. It only gives the client an id from which to resume the stream.
 const RESUME_POINT_EVENT: &str = "bookmark";
 
 pub(super) fn routes() -> Vec<Route> {
@@ -37,7 +37,7 @@ struct WatchQuery {
     task: Option<String>,
     /// Only tasks with this label; may be repeated
     label: Vec<Label>,
-    /// Only these events
+    /// Only these kinds of events
     kinds: Vec<EventKind>,
     /// Continue after this event, like the header Last-Event-ID
     after: Option<String>,
@@ -63,13 +63,14 @@ async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
         task: task.and_then(|task| scope.parse_task_ref(task)),
     };
     let events = input.transport().stream(request).await?;
-    // An error ends the response. The client connects again, and learns the reason.
+    // An error in the stream aborts the response without a message. The client learns the reason when it reconnects.
     let body = Body::from_stream(events.map(|event| event.map(encode_event)));
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], [(BUFFERING_HEADER, "no")], body).into_response())
 }
 
-/// Encodes an event, working around two common bugs of clients. Many ignore the id of an event without data, so every event has data.
-/// Others store the id before the event is complete, and would skip an event that was cut off, so the id comes last.
+/// Encodes a server-sent event, and works around two common client bugs. Every event has data, because many clients ignore the id of an
+/// event without data. The id comes last, because some clients store it before the event is complete, and would then skip an event that was
+/// cut off.
 fn encode_event(event: WatchEvent) -> Bytes {
     let id = event.id;
     let (name, data) = match event.event {
@@ -80,7 +81,7 @@ fn encode_event(event: WatchEvent) -> Bytes {
         Some(Event::Gone(gone)) => ("gone", to_string(&gone)),
         Some(Event::Reset(_)) => ("reset", Ok("{}".to_owned())),
     };
-    // Documents have only strings as keys, so they can always be written.
+    // Serializing cannot fail, because all keys in these documents are strings.
     let data = data.unwrap_or_default();
     format!("event: {name}\ndata: {data}\nid: {id}\n\n").into()
 }

@@ -1,12 +1,12 @@
-// Live updates, keys and forms without a reload. Every page works without this script.
+// Adds live updates, keyboard shortcuts, and form submission without a reload. Every page also works without this script.
 //
-// The file runs twice: in pages, and as a SharedWorker that keeps one event stream for all tabs of the browser, which opens only six
-// connections to a server.
+// The file runs in each page, and also as a SharedWorker. The worker shares one event stream among all tabs, because a browser opens only
+// six connections to a server.
 'use strict';
 
 // Delay before a request that failed is sent again.
 const RETRY_MS = 3000;
-// Pause in typing after which the editor asks for the next starts.
+// Once the user has stopped typing for this long, the task editor refreshes its preview of the next start times.
 const TYPING_MS = 300;
 
 if (typeof SharedWorkerGlobalScope !== 'undefined') {
@@ -19,14 +19,15 @@ if (typeof SharedWorkerGlobalScope !== 'undefined') {
   self.onconnect = ({ ports: [port] }) => {
     ports.add(port);
     port.onmessage = () => ports.delete(port);
-    // The page was rendered before it connected, so it may have missed this event.
+    // Send the latest event to the newly connected page. The page may have missed the event if it came after the page was rendered.
     if (newest) port.postMessage(newest);
   };
 } else {
   page();
 }
 
-// Reports changes, and whether the node answers. A stream that was refused is opened again.
+// Opens the event stream. Calls `tell` with 'changed' for each event, and with 'offline' on an error. Reopens the stream if the server has
+// rejected it.
 function listenTo(url, tell) {
   const events = new EventSource(url);
   events.onmessage = () => tell('changed');
@@ -43,16 +44,18 @@ function page() {
   const source = $('script').src;
   const live = $('#live');
 
-  // ---- one page becomes another ----
+  // ---- updating the page in place ----
 
-  // Keeps the user's changes (texts, ticks, open parts) and the elements that the script has made.
+  // Updates the DOM node `old` to match `now`. Preserves typed text, checkbox states, expanded sections, and the elements that this script
+  // has added.
   function morph(old, now) {
     if (old.nodeType !== now.nodeType || old.nodeName !== now.nodeName) return old.replaceWith(now);
     if (old.nodeType !== Node.ELEMENT_NODE) {
       if (old.data !== now.data) old.data = now.data;
       return;
     }
-    // The stream owns the output until the run has ended. Then the page has its last lines.
+    // Skip unchanged elements, and run output that is still being streamed. Once the run has ended, the new page contains the final output,
+    // which replaces the streamed text.
     if ((old.dataset.own !== undefined && old.parentNode.dataset.follow) || old.isEqualNode(now)) return;
     const kept = old.nodeName === 'DETAILS' ? ['open'] : [];
     for (const { name } of [...old.attributes]) {
@@ -65,7 +68,7 @@ function page() {
       old.defaultValue = now.defaultValue;
       return;
     }
-    // Rows and sections are found by their ids, wherever they are now.
+    // Match rows and sections by id, so that they are reused even if their position has changed.
     const byId = new Map([...old.children].filter(child => child.id).map(child => [child.id, child]));
     let place = old.firstChild;
     for (const next of [...now.childNodes]) {
@@ -85,7 +88,8 @@ function page() {
     }
   }
 
-  // While the user reads or points at a list, its rows stay where they are. New ones wait.
+  // Keeps table rows in place while the user has scrolled down or is pointing at a row. `next` is the updated page. The function removes
+  // any new rows from it, and returns how many it removed.
   function holdRows(next) {
     if (scrollY < 80 && !$('tbody tr:hover, tbody tr:focus-within')) return 0;
     let waiting = 0;
@@ -114,11 +118,11 @@ function page() {
     morph($('nav'), $('nav', next));
     const forms = $$('header form', next);
     $$('header form').forEach((form, index) => forms[index] && form.setAttribute('action', forms[index].getAttribute('action')));
-    // The result of an action stays until the user does something else.
+    // Automatic updates keep the note that shows an action's result. It stays until the user does something else.
     $$(mayHold ? 'body > .note:not(.result)' : 'body > .note').forEach(note => note.remove());
     $('main').before(...$$('body > .note', next));
     morph($('main'), $('main', next));
-    // Forms in the header have a key of their own.
+    // Copy the new hidden fields, such as the request key, into the header's forms. The calls to `morph` above do not cover these forms.
     const fresh = $$('header input[type=hidden]', next);
     $$('header input[type=hidden]').forEach((field, index) => fresh[index] && (field.value = fresh[index].value));
     const zone = $('#you summary', next).textContent;
@@ -137,7 +141,7 @@ function page() {
   let retry;
   const opened = new Set();
 
-  // Why nothing may change now.
+  // Whether live updates must wait, because the user has paused them or is interacting with the page.
   function busy() {
     const typed = $$('main input:not([type=checkbox]):not([type=hidden]), main textarea').some(f => f.value !== f.defaultValue);
     const ticked = $$('main input[type=checkbox]').some(box => box.checked !== box.defaultChecked);
@@ -155,7 +159,7 @@ function page() {
   }
 
   async function refresh(isWanted) {
-    // Questions and half-written tasks stay.
+    // Do not automatically refresh pages marked `data-still`, such as confirmations and the task editor.
     if ($('main [data-still]') && !isWanted) return;
     isMissing = true;
     if (isLoading || ((document.hidden || busy()) && !isWanted)) return;
@@ -171,7 +175,7 @@ function page() {
       else isMissing = true;
     } catch {
       isOffline = true;
-      // The stream does not report this change again.
+      // Retry after a delay, because the event stream will not report this change again.
       retry = setTimeout(refresh, RETRY_MS);
     } finally {
       isLoading = false;
@@ -191,7 +195,7 @@ function page() {
       port.onmessage = ({ data }) => heard(data);
       const leave = () => {
         port.postMessage('left');
-        // The back button can show this page again without loading it.
+        // Reconnect on `pageshow`, because the back button can restore this page without reloading it.
         addEventListener('pageshow', listen, { once: true });
       };
       addEventListener('pagehide', leave, { once: true });
@@ -206,7 +210,7 @@ function page() {
     connect();
   }
 
-  // ---- output that grows ----
+  // ---- streaming a run's output ----
 
   let stream;
   async function follow() {
@@ -218,7 +222,7 @@ function page() {
     const mine = (stream = new AbortController());
     mine.output = output;
     const code = $('code', output);
-    // From now on, only the stream changes the text.
+    // Mark the element so that `morph` skips it. From now on, only the output stream changes its text.
     code.dataset.own = '';
     const url = new URL(from, location);
     if (code.dataset.place) url.searchParams.set('from', code.dataset.place);
@@ -235,7 +239,7 @@ function page() {
           const [to, html] = JSON.parse(line);
           code.dataset.place = to;
           code.insertAdjacentHTML('beforeend', html);
-          // The beginning is in the file.
+          // Keep only about the last 200,000 characters on the page. The user can download the output to see the earlier part.
           let extra = code.textContent.length - 200_000;
           while (extra > 0 && code.firstChild !== code.lastChild) {
             extra -= code.firstChild.textContent.length;
@@ -244,7 +248,7 @@ function page() {
         }
       }
     } catch {
-      // The run is elsewhere now, or the page is hidden. The next update tries again.
+      // Ignore the error: the run has moved to another worker, or the page was hidden. The next page update reopens the stream.
     } finally {
       mine.abort();
     }
@@ -270,7 +274,7 @@ function page() {
       show(html, url, false);
       $$('main form').forEach(each => each.reset());
     } catch {
-      // The answer was lost. The same form can be sent again: it has effect once.
+      // No response arrived, so ask the user to try again. That is safe, because a form takes effect only once, however often it is sent.
       live.hidden = false;
       live.textContent = 'no answer, try again';
     } finally {
@@ -279,7 +283,7 @@ function page() {
     }
   });
 
-  // The editor shows the next starts of what has been typed so far.
+  // While the user types in the task editor, update the preview of the task's next start times.
   let typing;
   document.addEventListener('input', ({ target: { form } }) => {
     if (!form || !$('#preview', form)) return;
@@ -318,7 +322,7 @@ function page() {
   });
   addEventListener('popstate', () => refresh(true));
 
-  // ---- keys ----
+  // ---- keyboard shortcuts ----
 
   const pages = { n: 'now', t: 'tasks', r: 'runs', q: 'queues', l: 'timeline', w: 'workers', c: 'cluster' };
   const help = [
@@ -379,7 +383,7 @@ function page() {
 
   // ---- time zone ----
 
-  // The link names the zone, so that others see the same times.
+  // Adds the displayed time zone to the page's URL, so that anyone who gets the link sees the same times.
   function rememberZone() {
     const shown = $('#you summary').textContent;
     const url = new URL(location.href);
@@ -399,7 +403,8 @@ function page() {
   $('#keys').checked = localStorage.getItem('keys') !== 'off';
   $$('[data-all]').forEach(box => (box.hidden = false));
   const isKept = document.cookie.includes('sched-zone=');
-  // Reloading would take back a click on a link.
+  // On the first visit, update the page to the browser's time zone. Use `refresh`, because a full reload would cancel the navigation if the
+  // user has just clicked a link.
   if (isNew && isKept && own !== $('#you summary').textContent) refresh(true);
   else rememberZone();
   listen();

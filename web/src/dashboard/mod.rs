@@ -1,11 +1,12 @@
 //! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
 //!
-//! A request becomes a [`PageRequest`]: the caller, the filters of its link, and its time zone. A page first brings this node's
-//! tables up to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a
-//! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`components::renders`]).
+//! A request becomes a [`PageRequest`]: the caller, the filters of its link, and its time zone. A page first brings this node's tables up
+//! to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a warning. A rendered page
+//! is cached for a second, and shared by viewers with the same rights. Under overload, older cached pages are served too
+//! ([`components::renders`]).
 //!
-//! Everything that changes something is a form, which is carried out once however often it arrives ([`actions`], [`session`]). A stream
-//! notifies browsers of changes, and the script loads the page again ([`live`]).
+//! Every change is made by posting a form. A form takes effect only once, even if it is posted repeatedly ([`actions`], [`session`]). A
+//! stream notifies browsers of changes, and the script loads the page again ([`live`]).
 //!
 //! [`pages`] are built from [`components`]. Templates escape every string. Only [`Html`](components::format::Html), nested templates,
 //! charts and the output of runs are inserted as they are; the code that builds them escapes untrusted text.
@@ -102,8 +103,8 @@ async fn show_page(request: PageRequest) -> Response {
         let rendered = request.ui.renders.get_or_render(request.cache_key(), change, render(&request)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
-            // A cached error may concern the token of the viewer who rendered first, so render again with this viewer's token. `Overloaded`
-            // is not retried, because that would add to the load.
+            // The cached page may have been rendered for another viewer, whose access token was rejected. So render it again with this
+            // viewer's token. `Overloaded` is not retried, because that would add to the load.
             Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => render(&request).await,
             rendered => rendered,
         }
@@ -114,7 +115,7 @@ async fn show_page(request: PageRequest) -> Response {
     }
 }
 
-/// Shows the form that starts a run, or the task editor. Viewers do not share these pages.
+/// Shows the form that starts a run, or the task editor. These pages bypass the shared page cache.
 async fn show_form(task: Option<Path<String>>, request: PageRequest) -> Response {
     let content = match task {
         Some(task) if request.parts.uri.path().ends_with("/run") => trigger::show(&request, &task).await,
@@ -123,7 +124,7 @@ async fn show_form(task: Option<Path<String>>, request: PageRequest) -> Response
     content.map_or_else(|problem| error_page_response(&request, &problem), |content| request.respond(&content))
 }
 
-/// Checks that a posted form was made for its sender, and passes it to its page.
+/// Checks the CSRF token of a posted form, and passes the form to the handler of its page.
 async fn submit_form(task: Option<Path<String>>, request: PageRequest, body: Body) -> Response {
     let submit = async {
         let form = read_form(body).await?;
@@ -146,7 +147,7 @@ struct ErrorPage<'a> {
     back: String,
 }
 
-/// Shows why a page cannot be shown.
+/// Responds with an error page that explains why the requested page is unavailable.
 fn error_page_response(request: &PageRequest, problem: &Problem) -> Response {
     let heading = match problem.status {
         StatusCode::NOT_FOUND => "Not found",
@@ -191,7 +192,7 @@ async fn render(request: &PageRequest) -> Result<Arc<PageContent>, Problem> {
 
 /// Decodes a part of a path.
 fn decode_path_segment(part: &str) -> String {
-    // A plus sign is literal in paths, and a space in queries.
+    // Escape plus signs first. They are literal in a path, but the query parser used here would turn them into spaces.
     let pair = format!("={}", part.replace('+', "%2B"));
     let text = form_urlencoded::parse(pair.as_bytes()).next();
     text.map_or_else(String::new, |(_, text)| text.into_owned())

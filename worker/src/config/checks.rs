@@ -9,19 +9,19 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-/// Default number of slots. Most tasks wait for something other than the processor.
+/// Default number of slots (concurrent runs). It is high because most tasks spend their time waiting rather than using the CPU.
 pub const SLOTS_DEFAULT: u32 = 64;
-/// Largest configuration file.
+/// Maximum size of a configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Log format.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For machines.
+    /// Machine-readable JSON.
     Json,
 }
 
@@ -49,17 +49,17 @@ pub enum ConfigError {
     Bad {
         /// Name of the setting.
         setting: &'static str,
-        /// As given.
+        /// The value as the user gave it.
         value: String,
         /// What is wrong, and what would be accepted.
         problem: String,
     },
 }
 
-/// Reads a file of settings, which have the names of their arguments.
+/// Reads a TOML settings file. Its keys are the names of the clap arguments of `T`.
 ///
 /// # Errors
-/// It cannot be read, or has an unknown key or a value of another type; the message has the line.
+/// Fails if the file cannot be read, or has an unknown key or a value of the wrong type. The message includes the line number.
 pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, ConfigError> {
     let bad = |problem: String| ConfigError::File { path: path.to_owned(), problem };
     let size = std::fs::metadata(path).map_err(|e| bad(e.to_string()))?.len();
@@ -100,10 +100,10 @@ pub fn invalid_setting(setting: &'static str, value: &dyn ToString, problem: imp
     ConfigError::Bad { setting, value: value.to_string(), problem: problem.into() }
 }
 
-/// Reads a length of time, in milliseconds.
+/// Parses a duration, and returns it in milliseconds.
 ///
 /// # Errors
-/// The value is not a duration, or is out of range.
+/// Fails if the value is not a duration, or is outside `range_ms`.
 pub fn parse_duration_within(
     setting: &'static str,
     value: &str,
@@ -117,10 +117,10 @@ pub fn parse_duration_within(
 /// Longest address: a DNS name has at most 253 bytes, a port five digits.
 pub const ADDRESS_BYTES_MAX: usize = 260;
 
-/// Checks the form of an address. Names are resolved at each dial.
+/// Checks the syntax of an address. The host name is not resolved here, but each time a connection is opened.
 ///
 /// # Errors
-/// It is not `host:port`.
+/// Fails if the value is not `host:port`.
 pub fn check_member_address(setting: &'static str, value: String) -> Result<String, ConfigError> {
     let value = value.trim().to_owned();
     let fine = value.len() <= ADDRESS_BYTES_MAX
@@ -140,7 +140,7 @@ pub fn check_member_address(setting: &'static str, value: String) -> Result<Stri
 /// Checks the URL of an HTTP service. An empty value counts as not set.
 ///
 /// # Errors
-/// It is not an http or https URL.
+/// Fails if the value is not an http or https URL.
 pub fn check_http_url(setting: &'static str, value: Option<String>) -> Result<String, ConfigError> {
     let value = value.unwrap_or_default().trim().to_owned();
     if value.is_empty() || value.len() <= NOTIFY_URL_BYTES_MAX && is_http_url(&value) {
@@ -150,10 +150,10 @@ pub fn check_http_url(setting: &'static str, value: Option<String>) -> Result<St
     Err(invalid_setting(setting, &value, expected))
 }
 
-/// Checks a list of addresses. Empty ones are ignored, because a variable can be set but empty.
+/// Checks a list of addresses. Empty entries are ignored, because an environment variable can be set but empty.
 ///
 /// # Errors
-/// One is invalid or listed twice, or there are too many.
+/// Fails if an address is invalid or listed twice, or if there are too many addresses.
 pub fn check_member_addresses(setting: &'static str, values: Option<Vec<String>>) -> Result<Vec<String>, ConfigError> {
     let mut found: Vec<String> = Vec::new();
     for value in values.unwrap_or_default().into_iter().filter(|value| !value.trim().is_empty()) {
@@ -176,7 +176,7 @@ pub fn check_member_addresses(setting: &'static str, values: Option<Vec<String>>
 /// Checks a name.
 ///
 /// # Errors
-/// It is too long or has control characters.
+/// Fails if the name is too long or has control characters.
 pub fn check_name(value: &str) -> Result<(), ConfigError> {
     if value.len() > NAME_BYTES_MAX || value.chars().any(char::is_control) {
         return Err(invalid_setting(
@@ -188,10 +188,10 @@ pub fn check_name(value: &str) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Reads labels, `key=value`.
+/// Parses labels of the form `key=value`.
 ///
 /// # Errors
-/// One is invalid or given twice, or there are too many.
+/// Fails if a label is invalid, a key is given twice, or there are too many labels.
 pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, ConfigError> {
     let mut found = BTreeMap::new();
     for value in values.into_iter().filter(|value| !value.is_empty()) {
@@ -215,7 +215,7 @@ pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, Con
 /// Checks an upper limit.
 ///
 /// # Errors
-/// The value is larger.
+/// Fails if `value` is greater than `most`.
 pub fn check_at_most(setting: &'static str, value: u32, most: u32) -> Result<u32, ConfigError> {
     if value <= most { Ok(value) } else { Err(invalid_setting(setting, &value, format!("must be at most {most}"))) }
 }
@@ -223,7 +223,7 @@ pub fn check_at_most(setting: &'static str, value: u32, most: u32) -> Result<u32
 /// Checks that a number is not 0.
 ///
 /// # Errors
-/// It is 0.
+/// Fails if `value` is 0.
 pub fn check_nonzero(setting: &'static str, value: u32) -> Result<u32, ConfigError> {
     if value >= 1 { Ok(value) } else { Err(invalid_setting(setting, &value, "must be at least 1")) }
 }
@@ -231,7 +231,7 @@ pub fn check_nonzero(setting: &'static str, value: u32) -> Result<u32, ConfigErr
 /// Checks a log filter.
 ///
 /// # Errors
-/// It is not a list of levels and targets.
+/// Fails if the value is not a list of levels and targets.
 pub fn check_log_filter(value: String) -> Result<String, ConfigError> {
     match value.parse::<tracing_subscriber::filter::Targets>() {
         Ok(_) => Ok(value),

@@ -9,13 +9,13 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Checked mail settings. Those that are not set are empty.
+/// Validated mail settings. A setting that was not given is empty.
 #[derive(Clone, PartialEq, Serialize, Debug, Default)]
 pub struct MailConfig {
     /// Mail server, `host:port`.
     #[serde(rename = "smtp_relay")]
     pub relay: String,
-    /// Protection of the connection.
+    /// TLS mode of the connection to the relay.
     #[serde(rename = "smtp_tls")]
     pub tls: SmtpTls,
     /// User name for the login.
@@ -33,10 +33,10 @@ pub struct MailConfig {
 }
 
 impl MailConfig {
-    /// Checks the settings of mail.
+    /// Checks the mail settings.
     ///
     /// # Errors
-    /// Names the first setting that cannot be used, and says what would be accepted.
+    /// Fails if a setting is invalid. The error names the first such setting, and says what would be accepted.
     pub fn resolve(settings: &CommonSettings) -> Result<Self, ConfigError> {
         let mail = Self {
             relay: settings.smtp_relay.clone().unwrap_or_default(),
@@ -63,7 +63,7 @@ impl MailConfig {
         Ok(mail)
     }
 
-    /// Returns the relay that takes mails, if one is set.
+    /// Returns the SMTP relay, or `None` if no relay is configured.
     pub fn to_relay(&self) -> Option<Relay> {
         if self.relay.is_empty() {
             return None;
@@ -78,7 +78,7 @@ impl MailConfig {
         })
     }
 
-    /// Returns what the executor of mails needs. `cluster` names the cluster.
+    /// Returns the options for the mail executor. The `cluster` callback returns the name of the cluster.
     pub fn options(&self, cluster: impl Fn() -> String + Send + Sync + 'static) -> MailOptions {
         MailOptions {
             relay: self.to_relay(),
@@ -148,7 +148,7 @@ fn check_readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
     }
 }
 
-/// Splits a checked address; an IPv6 address loses its brackets.
+/// Splits a validated address into host and port. Removes the brackets around an IPv6 host.
 fn split_host_port(relay: &str) -> (&str, u16) {
     let (host, port) = relay.rsplit_once(':').unwrap_or((relay, ""));
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));

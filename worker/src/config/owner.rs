@@ -1,4 +1,4 @@
-//! Rules of a worker's owner for the tasks that run there.
+//! The rules with which a worker's owner restricts the tasks that run on that worker.
 
 use super::CommonSettings;
 use super::checks::{ConfigError, invalid_setting};
@@ -21,13 +21,13 @@ const AUTO_ENGINE_KEYWORD: &str = "auto";
 const READ_ONLY_SUFFIX: &str = ":ro";
 /// Value of a list setting that allows all names.
 const ALLOW_ANY_KEYWORD: &str = "any";
-/// Value of a list setting that allows no name.
+/// Keyword that makes a list setting allow nothing.
 const ALLOW_NONE_KEYWORD: &str = "none";
 
 /// Which container engine a worker uses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum EngineChoice {
-    /// None: it runs no containers.
+    /// The worker runs no containers.
     #[default]
     None,
     /// The first engine on this machine that accepts a connection.
@@ -61,26 +61,26 @@ impl Serialize for EngineChoice {
     }
 }
 
-/// Rules of a worker's owner. An action must also pass the rules of its task's namespace.
+/// The restrictions that a worker's owner sets for tasks. An action must also pass the rules of its task's namespace.
 #[derive(Clone, PartialEq, Eq, Serialize, Debug, Default)]
 pub struct OwnerRules {
-    /// Kinds of actions.
+    /// Kinds of actions that this worker may execute.
     #[serde(serialize_with = "serialize_allow_list")]
     pub allow_actions: AllowList,
-    /// Users that commands may name.
+    /// Users that commands may ask to run as.
     #[serde(serialize_with = "serialize_allow_list")]
     pub allow_users: AllowList,
-    /// The engine that runs containers. This and the following fields are `None` where they depend on the cluster: see
-    /// `OwnerRules::with_cluster_defaults`.
+    /// The engine that runs containers. This field and the following fields are `None` if the owner did not set them. Their defaults depend
+    /// on the cluster, and `OwnerRules::with_cluster_defaults` fills them in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub containers: Option<EngineChoice>,
-    /// Folders and files of this machine that containers may mount. Paths below them are not included.
+    /// Folders and files of this machine that containers may mount. Listing a folder does not allow mounting a path inside it.
     #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
     pub container_paths: Option<AllowList>,
-    /// Rights that containers may ask for.
+    /// Extra privileges that a task may request for its container.
     #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
     pub container_privileges: Option<AllowList>,
-    /// Namespaces of Kubernetes in which Jobs may run.
+    /// Kubernetes namespaces in which Jobs may run.
     #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<AllowList>,
 }
@@ -89,7 +89,7 @@ impl OwnerRules {
     /// Checks the settings.
     ///
     /// # Errors
-    /// An action, a privilege, a path or the engine is invalid.
+    /// Fails if an action, a privilege, a path or the engine is invalid.
     pub fn resolve(settings: CommonSettings) -> Result<Self, ConfigError> {
         let allow_actions = settings.allow_actions.map_or(AllowList::ANY, parse_allow_list);
         check_known_names("allow_actions", "an action", &allow_actions, &ACTIONS)?;
@@ -117,11 +117,13 @@ impl OwnerRules {
         })
     }
 
-    /// Restricts the rules to those of a node. Root is for stand-alone workers only. `may_share_user` says whether commands may have the
-    /// node's user id; if they must not and would, the node runs no tasks.
+    /// Tightens the rules for the worker inside a node. Only stand-alone workers may run commands as root.
+    ///
+    /// `may_share_user` says whether commands may run under the node's own user id. If it is false, and the node cannot switch users
+    /// because it is not root, `allow_actions = any` becomes `none`.
     ///
     /// # Errors
-    /// The rules name root, or commands that the node must not run.
+    /// Fails if `allow_users` lists root, or if `allow_actions` lists `command` although the node must not run commands.
     pub fn restrict_to_node(&mut self, is_root: bool, may_share_user: bool) -> Result<(), ConfigError> {
         let names = |list: &AllowList, name| !list.is_any() && list.allows(name);
         if names(&self.allow_users, "root") {
@@ -142,8 +144,9 @@ impl OwnerRules {
         Ok(())
     }
 
-    /// Fills in the settings that depend on the cluster. In a cluster that belongs to the user of this process, commands could use the same
-    /// engines and credentials anyway, so everything is allowed; in others, nothing.
+    /// Fills in defaults for the container and Kubernetes settings. If the cluster belongs to the user of this process (`is_own`), the
+    /// defaults allow everything, because commands could use the same engines and credentials anyway. Otherwise, the defaults allow
+    /// nothing.
     pub(crate) fn with_cluster_defaults(mut self, is_own: bool) -> Self {
         let (engine, names) = if is_own {
             (EngineChoice::Auto, AllowList::ANY)
@@ -157,7 +160,7 @@ impl OwnerRules {
         self
     }
 
-    /// Returns the queues of the runs that the worker can take.
+    /// Returns the queues from which this worker can take runs.
     pub(crate) fn queues(&self) -> BTreeSet<String> {
         let has_engine = self.containers.as_ref().is_some_and(|engine| *engine != EngineChoice::None);
         let has_jobs =
@@ -172,13 +175,13 @@ impl OwnerRules {
         queues.map(|(queue, _)| queue.to_owned()).collect()
     }
 
-    /// Returns the namespace of Kubernetes for Jobs that name none, if there is only one.
+    /// If exactly one Kubernetes namespace is allowed, returns it. It is the default for Jobs that do not specify a namespace.
     pub(crate) fn sole_kubernetes_namespace(&self) -> Option<&str> {
         let names = self.kubernetes.as_ref()?.names()?;
         names.first().filter(|_| names.len() == 1).map(String::as_str)
     }
 
-    /// Whether Jobs may run in a namespace of Kubernetes.
+    /// Whether Jobs may run in the given Kubernetes namespace.
     pub(crate) fn allows_jobs_in(&self, namespace: &str) -> bool {
         self.kubernetes.as_ref().is_some_and(|names| names.allows(namespace))
     }
@@ -219,7 +222,8 @@ impl OwnerRules {
             Err(format!("the owner of this worker does not allow the {what} {given:?}{others} ({flag})"))
         };
         let kind = action.name();
-        // The cluster's own work, on a node's worker, is not subject to the rules for tasks.
+        // Exempt `Action::Worker` from the check. A node's worker uses it for the cluster's internal work, to which the rules for tasks do
+        // not apply.
         if !matches!(action, Action::Worker(_)) && !self.allow_actions.allows(kind) {
             return refuse("action", kind, &self.allow_actions, "--allow-actions");
         }
@@ -233,7 +237,7 @@ impl OwnerRules {
     }
 }
 
-/// Refuses unknown names.
+/// Rejects `list` if it contains a name that is not in `known`.
 fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known: &[&str]) -> Result<(), ConfigError> {
     let mut names = list.names().into_iter().flatten();
     match names.find(|name| !known.contains(&name.as_str())) {
@@ -246,7 +250,7 @@ fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known:
     }
 }
 
-/// Parses a list of names, or the keyword `any` or `none`. An empty list allows none.
+/// Parses a list of names, or the keyword `any` or `none`. An empty list allows nothing.
 fn parse_allow_list(names: Vec<String>) -> AllowList {
     let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
     match names.as_slice() {
@@ -256,7 +260,7 @@ fn parse_allow_list(names: Vec<String>) -> AllowList {
     }
 }
 
-/// Writes a list as [`parse_allow_list`] reads it.
+/// Serializes an allow list in the format that [`parse_allow_list`] reads.
 fn serialize_allow_list<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok, S::Error> {
     match list.names() {
         None => to.collect_seq([ALLOW_ANY_KEYWORD]),
@@ -265,7 +269,7 @@ fn serialize_allow_list<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok,
     }
 }
 
-/// Writes a list that is set, as [`parse_allow_list`] reads it.
+/// Serializes an optional allow list in the format that [`parse_allow_list`] reads.
 fn serialize_optional_allow_list<S: Serializer>(list: &Option<AllowList>, to: S) -> Result<S::Ok, S::Error> {
     match list {
         Some(list) => serialize_allow_list(list, to),

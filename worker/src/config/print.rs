@@ -4,7 +4,8 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Environment variables with our prefix that belong to others: the command line, credentials, and the processes of tasks.
+/// Environment variables that start with `SCHED_` but must not be reported as unknown settings. They configure the command line, hold
+/// credentials, or are passed to task processes.
 const NON_SETTING_VARIABLES: [&str; 22] = [
     "SCHED_CONFIG",
     "SCHED_ENDPOINT",
@@ -33,7 +34,7 @@ const NON_SETTING_VARIABLES: [&str; 22] = [
 /// Serializes labels as in the settings: a list of `key=value`.
 ///
 /// # Errors
-/// The serializer failed.
+/// Fails if the serializer fails.
 pub fn serialize_labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(labels.iter().map(|(key, value)| format!("{key}={value}")))
 }
@@ -41,12 +42,12 @@ pub fn serialize_labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S)
 /// Serializes milliseconds as in the settings, for example `10s`.
 ///
 /// # Errors
-/// The serializer failed.
+/// Fails if the serializer fails.
 pub fn serialize_duration<S: Serializer>(ms: &u64, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(&sched_core::schedule::format_duration(*ms))
 }
 
-/// Returns a configuration as TOML that can be used as a file, each setting below the documentation of its argument.
+/// Returns a configuration as a TOML config file. Above each setting, a comment gives the help text of the matching command-line argument.
 pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> String {
     let values = toml::Table::try_from(config).unwrap_or_default();
     let mut text = String::from("# A flag wins over the environment, the environment over the file.\n");
@@ -66,7 +67,7 @@ pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> S
     text
 }
 
-/// Returns the variables with our prefix that match no argument of a command.
+/// Returns the environment variables that start with `SCHED_` but match no argument of `command`.
 pub fn find_unknown_variables(command: &clap::Command, names: impl Iterator<Item = String>) -> Vec<String> {
     let known: Vec<String> =
         command.get_arguments().filter_map(|arg| arg.get_env()).map(|v| v.to_string_lossy().into_owned()).collect();

@@ -1,7 +1,7 @@
-//! Defines the settings of one source: flags and environment, or a file.
+//! A macro that defines a struct for the settings from one source: either flags and environment, or a file.
 //!
-//! Every setting is optional, and one that a source lacks comes from the next source. That rule is the same for all settings, so it is
-//! derived from their list. Defaults and checks come later, when the sources are merged.
+//! Every setting is optional. If a source lacks a setting, the value comes from the next source. The macro generates this fallback for
+//! every field. Defaults and checks are applied later, after the sources are merged.
 
 /// Defines a struct of settings, and its method `or`. Each field is an `Option`, or another such struct.
 #[macro_export]
@@ -17,7 +17,7 @@ macro_rules! define_settings {
         }
 
         impl $name {
-            /// Returns these settings, completed by those of a source with lower precedence.
+            /// Returns these settings, with each missing value taken from `fallback`.
             pub fn or(self, fallback: Self) -> Self {
                 Self { $($field: self.$field.or(fallback.$field)),* }
             }

@@ -1,4 +1,5 @@
-//! The action `command`: runs a process with the task's user, limits and input, captures its output, and kills what it leaves behind.
+//! The action `command`: runs a process with the task's user, limits and input, captures its output, and kills any child processes that
+//! remain after it exits.
 
 use super::not_started::StartPlace;
 use super::process::ProcessGroup;
@@ -49,18 +50,19 @@ const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
 const SHELL: &str = "/bin/sh";
 /// How long output is still read after an unsupervised process has ended. Its children may still be writing.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
-/// Longest time for which a starting command holds its start permit. The command's user can stall the start for ever, for example with a
-/// file lease on the program.
+/// Maximum time that a starting command may hold a start permit. Permits limit how many commands start at once. The timeout is needed
+/// because the command's user can stall the start for ever, for example with a file lease on the program.
 const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a start request is sent if it keeps getting lost. After that, the run is snoozed.
+/// Maximum number of times that a start request is sent to a supervisor. If every request is lost, the run is snoozed (postponed).
 const START_REQUESTS_MAX: u32 = 3;
-/// Largest read of output: the capacity of a pipe.
+/// Maximum number of output bytes to read at once. It equals the capacity of a pipe.
 const READ_BYTES: usize = 64 * 1024;
 
 /// Timeout for inspecting the program of a failed command, to explain the failure.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Threads that access the paths of tasks. Such an access can block for ever, on a hanging mount or on a folder that a command has locked.
+/// Dedicated threads for accessing file paths that tasks specify. Such an access can block for ever, on a hanging mount or on a folder that
+/// a command has locked.
 static FILE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
 
 /// The environment variables that every command inherits from the worker. No others are passed on.
@@ -94,7 +96,8 @@ pub struct CommandExecutor {
 }
 
 impl CommandExecutor {
-    /// Returns an executor whose processes, with supervision, outlive the daemon, but not their lease or their time limit.
+    /// Creates the executor. If `supervision` is set, the processes that the executor starts keep running when the daemon exits, until
+    /// their lease or time limit expires.
     pub(crate) fn new(
         surroundings: BaseEnvironment,
         users: CommandUsers,
@@ -146,7 +149,7 @@ impl CommandExecutor {
         }
     }
 
-    /// Continues a command that an earlier worker has started.
+    /// Takes over a command that was started before the worker restarted, and waits for its outcome.
     async fn adopt(
         &self,
         supervision: &SupervisorManager,
@@ -225,10 +228,10 @@ impl CommandExecutor {
         Outcome { usage: ended.usage, ..outcome }
     }
 
-    /// Runs the process to its end. Returns `None` if it was told to end before its turn to start.
+    /// Runs the process under a supervisor until it ends. Returns `None` if the attempt was stopped while it waited for its turn to start.
     ///
     /// # Errors
-    /// The process was not started.
+    /// Fails if the process could not be started.
     async fn run_supervised(
         &self,
         supervision: &SupervisorManager,
@@ -251,7 +254,7 @@ impl CommandExecutor {
                 Ok(process) => monitor_process(supervision, process, pipe, stop, output).await,
                 Err(e) => ProcessEnd::NotStarted(e).into(),
             };
-            // A lost request has started nothing, so repeating it is safe even for at-most-once runs.
+            // If the start request was lost, no process was started. So repeating the request is safe even for at-most-once runs.
             if ended.is_request_lost() && requests < START_REQUESTS_MAX {
                 requests += 1;
                 continue;
@@ -263,7 +266,8 @@ impl CommandExecutor {
         }
     }
 
-    /// Returns where the process starts, and its input. Uses another thread if that may take time.
+    /// Returns the process's context (user and working directory) and its standard input. If the context is not cached, looks it up on
+    /// another thread, because the lookup can block.
     async fn prepare<'a>(
         &self,
         job: &Job,
@@ -284,7 +288,8 @@ impl CommandExecutor {
         Ok((place.ok_or("the worker stops")??, input))
     }
 
-    /// Describes the process, and returns the pipe that its output and its errors share, so that their order is kept.
+    /// Builds the launch description of the process, and a pipe for reading its output. Stdout and stderr share this pipe, so that their
+    /// order is kept.
     fn build_launch(
         &self,
         job: &Job,
@@ -314,7 +319,8 @@ impl CommandExecutor {
         Ok((launch, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
     }
 
-    /// Returns the environment of a command. The task's variables override the worker's, and those that identify the run override both.
+    /// Returns the environment of a command. The task's variables override the worker's variables. The variables that identify the run,
+    /// such as `SCHED_RUN`, override both.
     fn environment(
         &self,
         job: &Job,
@@ -328,7 +334,7 @@ impl CommandExecutor {
             ("USER".into(), place.name.clone()),
             ("LOGNAME".into(), place.name.clone()),
         ];
-        // In a PAM session, `LANG` comes from the system's settings instead.
+        // Set `LANG` only if the command has no PAM session. A PAM session takes `LANG` from the system's settings.
         all.extend(place.login.is_none().then(|| ("LANG".into(), self.surroundings.lang.clone())));
         let owned = |(name, value): (String, String)| (name.into(), value.into());
         all.extend(trace_variable(job).map(owned));
@@ -350,7 +356,8 @@ impl CommandExecutor {
     }
 }
 
-/// Returns the input as a file in memory. A pipe would end early if the worker ended before the process has read all of it.
+/// Puts a command's standard input into an in-memory file. With a pipe, the input would be cut short if the worker exited before the
+/// command had read it all.
 fn input_file(bytes: &[u8]) -> io::Result<File> {
     let file = File::from(memfd_create("input", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.write_all_at(bytes, 0)?;
@@ -449,7 +456,8 @@ async fn monitor_process(
         }
     }
     let ended = process.collect_outcome().await;
-    // Read the rest of the output. This cannot hang: the supervisor is the only writer, and closes the pipe before it reports the end.
+    // Read the rest of the output. This cannot hang: the supervisor is the only writer, and closes the pipe before it reports that the
+    // process has ended.
     if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_) | ProcessEnd::SupervisorBlocked) {
         pump.await;
     }

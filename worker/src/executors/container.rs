@@ -1,8 +1,8 @@
 //! `container`: runs an image on this machine, through Docker or Podman.
 //!
 //! The container belongs to its engine, so it survives a restart of the worker, which finds it again by its name and its record
-//! ([`crate::detached`]). It is created under a name that is unique for the attempt, started once, and removed when the cluster has
-//! recorded its end. A [supervisor](sched_supervisor::container) ends it if the worker cannot.
+//! ([`crate::detached`]). The container is created under a name that is unique for the attempt, started once, and removed when the cluster
+//! has recorded the attempt's end. A [supervisor](sched_supervisor::container) ends it if the worker cannot.
 
 mod engine;
 mod log;
@@ -43,7 +43,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use watch::ContainerSupervision;
 
-/// Names of labels: the cluster's id, and the attempt.
+/// Names of the two labels on each container. They hold the cluster's id and the attempt token.
 const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
 /// Size limits of a container's log, beyond which the engine deletes the oldest part. The engine adds about 75 bytes to each line.
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
@@ -51,15 +51,15 @@ const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
 const ENGINE_FAILURE_RETRY_DELAY_MS: u64 = 10_000;
 /// Maximum number of tries to create and start a container if the engine does not respond to the start.
 const START_TRIES_MAX: usize = 3;
-/// Time for an engine to create and start a container that an earlier worker has asked for.
+/// How long a restarted worker waits for the engine to create and start a container that was requested before the restart.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a restarted worker polls for the container that it adopts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for an engine to kill a container.
+/// How long to wait for the container engine to kill a container.
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Where a container sees its result file and its inputs.
+/// Folder inside the container where its result file and its inputs are mounted.
 const RESULTS_MOUNT: &str = "/run/sched";
-/// Sockets where an engine usually listens, for root.
+/// Default socket paths of Docker and Podman when they run as root.
 const ROOT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 
 /// Runs containers.
@@ -75,7 +75,7 @@ pub struct ContainerExecutor {
 }
 
 impl ContainerExecutor {
-    /// Removes the container of an attempt whose end is recorded.
+    /// Removes an attempt's container, after the cluster has recorded the attempt's end.
     pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
         let engine = self.connect_engine().map_err(|e| e.to_string())?;
         engine.remove(&container_name(&record.cluster, &record.job)).await.map_err(|e| e.to_string())
@@ -103,7 +103,8 @@ impl ContainerExecutor {
         }
     }
 
-    /// Waits for the engine of an adopted container. It may be restarting too, and the container may have run.
+    /// Waits until the container engine is reachable, so that a restarted worker can adopt a container. Failing at once would be wrong,
+    /// because the engine may be restarting too, and the container may already have run.
     async fn wait_for_engine(&self, stop: &mut StopSignal) -> Result<Engine, Outcome> {
         loop {
             let problem = match self.connect_engine() {
@@ -147,8 +148,9 @@ impl ContainerExecutor {
         }
     }
 
-    /// Starts the container that `body` describes or, without `body`, adopts that of an earlier worker. Then waits for its end. The lease
-    /// is renewed concurrently, because a single call to the engine can outlast it.
+    /// Starts the container that `body` describes, and waits for it to end. If `body` is `None`, adopts the container that an earlier
+    /// worker process started. The attempt's lease is renewed concurrently, because a single call to the engine can take longer than the
+    /// lease.
     async fn supervise(
         &self,
         engine: &Engine,
@@ -165,7 +167,7 @@ impl ContainerExecutor {
             supervision.and_then(|all| ContainerSupervision::new(&self.outside, all, record, &engine.socket, &name));
         let watch = watch.as_ref();
         let run = async {
-            // Whether the engine was asked to start the container, by this worker or the one before.
+            // Whether this worker process or an earlier process has asked the engine to start the container.
             let was_asked = AtomicBool::new(body.is_none());
             let found = async {
                 match &body {
@@ -173,7 +175,8 @@ impl ContainerExecutor {
                     None => find_adopted_container(engine, &name, action, output).await,
                 }
             };
-            // Keep looking for an adopted container until the order to kill: it may have ended already, and then its own result counts.
+            // When the worker adopts a container after a restart, only a kill request interrupts the search for that container. A gentler
+            // stop request waits, because the container may have exited already, and then its real result should be reported.
             let urgency = body.as_ref().map_or(StopUrgency::Kill, |_| StopUrgency::Terminate);
             let outcome = tokio::select! {
                 found = found => match found {
@@ -186,7 +189,7 @@ impl ContainerExecutor {
                     false => Outcome::stopped_before_start(stop),
                 },
             };
-            // A start may still be under way. It fails once the container is gone.
+            // Remove the container, because the engine may still be processing the start request. The removal makes that request fail.
             if was_asked.load(Ordering::Relaxed)
                 && let Err(problem) = engine.remove(&name).await
             {
@@ -203,7 +206,7 @@ impl ContainerExecutor {
         }
     }
 
-    /// Gets the image, and writes the record.
+    /// Pulls the image if necessary, writes the attempt's record to disk, and builds the request that creates the container.
     async fn prepare(
         &self,
         engine: &Engine,
@@ -232,7 +235,7 @@ impl ContainerExecutor {
         }
     }
 
-    /// Looks after a container until it has ended or is detached.
+    /// Monitors a container and copies its output, until it exits or the worker leaves it running (detaches).
     async fn monitor(
         &self,
         engine: &Engine,
@@ -254,7 +257,7 @@ impl ContainerExecutor {
         };
         let (state, told) = match attended {
             Ok(attended) => attended,
-            // The container may still run, so its supervisor is not released.
+            // The container may still be running, so do not release its supervisor.
             Err(outcome) => return outcome,
         };
         log.copy_remaining(&engine.docker, &id, output).await;
@@ -277,7 +280,7 @@ impl ContainerExecutor {
         if let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why), Some(file)) =
             (order, self.outside.file(job.token))
         {
-            // A full disk must not keep the container alive.
+            // Ignore a write error, because the container must be stopped even if the disk is full.
             let _ = spawn_blocking(move || file.set_stop_reason(why)).await;
         }
         match order {
@@ -286,7 +289,7 @@ impl ContainerExecutor {
         }
     }
 
-    /// Waits for the end of a container. Returns whether it was told to end.
+    /// Waits for a container to exit, and forwards stop requests to it. Returns its final state, and whether it was asked to stop.
     async fn wait_for_exit(
         &self,
         engine: &Engine,
@@ -342,7 +345,8 @@ async fn start(
         if has_started.map_err(|problem| Outcome::failure(problem.to_string()))? {
             return Ok((id, State::Running));
         }
-        // Removing the container also makes a start fail that the engine is still processing.
+        // The engine did not confirm the start, so remove the container. If the engine is still processing the start request, the removal
+        // makes it fail.
         let removed = engine.remove(&id).await;
         removed.map_err(kill_failed_outcome)?;
         if job.delivery == DeliveryGuarantee::AtMostOnce {
@@ -355,8 +359,8 @@ async fn start(
     ))
 }
 
-/// Kills a container, and returns after [`KILL_TIMEOUT`]. The caller also waits for the container's end, so a return means that the kill
-/// has failed.
+/// Asks the engine to kill a container, and returns only after [`KILL_TIMEOUT`]. The caller drops this future as soon as the container
+/// exits. So if this function returns, the kill has failed.
 async fn kill(engine: &Engine, id: &str) {
     let killed = async {
         engine.stop(id, Duration::ZERO).await;
@@ -378,7 +382,7 @@ fn container_name(cluster: &str, job: &Job) -> String {
     format!("sched-{cluster}-{}", format_token(job.token))
 }
 
-/// Returns the outcome when an engine has not created a container.
+/// Returns the attempt's outcome when the container engine has failed to create the container.
 fn not_started_outcome(problem: EngineError) -> Outcome {
     match &problem {
         EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(problem.to_string()),
@@ -386,7 +390,8 @@ fn not_started_outcome(problem: EngineError) -> Outcome {
     }
 }
 
-/// Returns the outcome when a container may run beside a later attempt.
+/// Returns the outcome for a container that could not be killed. The attempt counts as lost, because the container may still be running
+/// when a later attempt starts.
 fn kill_failed_outcome(why: impl std::fmt::Display) -> Outcome {
     Outcome::lost(format!("the container may still run, because it could not be killed: {why}"))
 }
@@ -415,24 +420,26 @@ async fn find_adopted_container(
     let give_up = Instant::now() + CREATE_TIMEOUT;
     let found = loop {
         match engine.inspect(name).await {
-            // The earlier worker may have requested the container just before it ended, so give the engine time to start it.
+            // The previous worker process may have requested the container just before exiting, so give the container engine time to start
+            // the container.
             Ok(None | Some(ContainerInfo { state: State::Created, .. })) if Instant::now() < give_up => {}
             Ok(found) => break found,
-            // The engine may be restarting too, so try again.
+            // The container engine may be restarting along with the worker, so try again.
             Err(_) => {}
         }
         sleep(POLL_INTERVAL).await;
     };
     match found {
         Some(found) if found.state != State::Created => {
-            // The worker no longer knows the secrets, but the container does.
+            // Read the secrets from the container's environment, to mask them in the output. The worker lost its own copy when it
+            // restarted.
             let values = found.env.iter().filter_map(|variable| {
                 let (name, value) = variable.split_once('=')?;
                 let prefix = &action.secret_env.get(name)?.prefix;
                 Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes())
             });
             output.set_secret_mask(SecretRedactor::new(values));
-            // The engine's log has the whole output, which is copied again.
+            // Delete the output stored so far, because the whole output is copied again from the engine's log.
             output.delete_previous_output().await;
             Ok((found.id, found.state))
         }
@@ -440,7 +447,7 @@ async fn find_adopted_container(
     }
 }
 
-/// Describes the container to its engine.
+/// Builds the request body that asks the engine to create the container.
 fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Result<ContainerCreateBody, String> {
     let words = |words: &[String]| (!words.is_empty()).then(|| words.to_vec());
     let values = [cluster.to_owned(), format_token(job.token)];
@@ -457,7 +464,7 @@ fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Resu
         nano_cpus: limits.millicpus.map(|thousandths| i64::from(thousandths) * 1_000_000),
         network_mode: action.network.clone(),
         privileged: Some(action.privileged),
-        // No program in the container can give more rights than it has.
+        // Prevent processes in an unprivileged container from gaining privileges, for example through setuid programs.
         security_opt: (!action.privileged).then(|| vec!["no-new-privileges".to_owned()]),
         log_config: Some(log_config),
         ..HostConfig::default()
@@ -475,9 +482,10 @@ fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Resu
     })
 }
 
-/// Gives a container the files in its attempt's folder. The result is mounted by itself, so the container cannot replace it.
+/// Mounts the attempt's result file and inputs into a container. The result file has its own mount, so that the container can write to the
+/// file but not replace it.
 fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &Path) {
-    // `z` lets the container use them under SELinux.
+    // The mount option `z` lets the container access the mounted files under SELinux.
     let bind = |name: &str, mode: &str| format!("{}:{RESULTS_MOUNT}/{name}:{mode},z", folder.join(name).display());
     let binds = body.host_config.get_or_insert_default().binds.get_or_insert_default();
     binds.push(bind(RESULT_FILE, "rw"));
@@ -490,7 +498,7 @@ fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &P
 }
 
 /// Formats a volume as `source:target[:ro]`. A missing path is an error, because the engine would create it. A named volume gets a suffix
-/// for its namespace, so that a task cannot mount the volumes of others.
+/// for its namespace, so that a task cannot mount the volumes of other namespaces.
 fn format_bind_mount(volume: &Volume, namespace: &str) -> Result<String, String> {
     if volume.is_path() && !Path::new(&volume.source).exists() {
         return Err(format!("{} does not exist on this worker", volume.source));

@@ -1,7 +1,7 @@
-//! HTTP clients that reach only the addresses that a namespace may reach.
+//! HTTP clients that connect only to the addresses that a namespace's egress rule allows.
 //!
-//! A name can resolve to anything, and to something else a moment later. So the check is part of the connection: the client looks the name
-//! up itself, and dials only the addresses that have passed.
+//! A host name can resolve to any address, and to a different address a moment later. So the check happens while connecting: the client
+//! resolves the name itself, and dials only the allowed addresses.
 
 use crate::offload::NamespaceThreads;
 use parking_lot::Mutex;
@@ -15,14 +15,15 @@ use std::time::Duration;
 
 /// Connect timeout. The timeout of the whole request may be shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Clients that are kept: one for each rule in use. Creating one reads the trusted certificates of the system, which takes milliseconds.
+/// Maximum number of cached HTTP clients. Each egress rule needs its own client. Clients are cached because creating a client reads the
+/// system's trusted certificates, which takes milliseconds.
 const CLIENTS_MAX: usize = 32;
-/// A name that never exists. Connections to forbidden addresses are sent there.
+/// A host name that never resolves. Requests to forbidden addresses get it as their proxy, which makes them fail.
 const BLOCKED_HOST: &str = "out-of-reach.invalid";
 
 type BoxedError = Box<dyn Error + Send + Sync>;
 
-/// Cached clients, the most recently used one last.
+/// Cached HTTP clients, ordered from least to most recently used.
 static CLIENTS: Mutex<Vec<(EgressRule, Client)>> = Mutex::new(Vec::new());
 /// Threads for DNS lookups. A hostile name server can block a lookup for a long time.
 static LOOKUP_THREADS: NamespaceThreads = NamespaceThreads::new(32);
@@ -31,18 +32,19 @@ tokio::task_local! {
     static REQUEST_NAMESPACE: String;
 }
 
-/// Counts the DNS lookups of requests against the limit of a namespace. The empty namespace stands for the cluster.
+/// Runs `requests`, and counts their DNS lookups against the namespace's limit on concurrent lookups. Pass an empty namespace for the
+/// cluster's own requests.
 pub async fn on_behalf_of<T>(namespace: &str, requests: impl Future<Output = T>) -> T {
     REQUEST_NAMESPACE.scope(namespace.to_owned(), requests).await
 }
 
-/// Returns a client that reaches only the addresses that a rule allows, whatever a URL or a name says.
+/// Returns an HTTP client that connects only to addresses that `reach` allows, whether the URL has an IP address or a host name.
 ///
-/// It follows no redirects, uses no proxy, and opens a connection for each request: one that is kept would reach the old machine long after
-/// a name has moved to another.
+/// The client follows no redirects and uses no proxy. It opens a new connection for each request, because a pooled connection would keep
+/// reaching the old machine after a DNS change.
 ///
 /// # Errors
-/// The client cannot be created, because this process has no TLS provider or the system no trusted certificates.
+/// Fails if this process has no TLS provider, or if the system has no trusted certificates.
 pub fn egress_client(reach: &EgressRule) -> Result<Client, String> {
     let mut clients = CLIENTS.lock();
     let known = clients.iter().position(|(known, _)| known == reach);
@@ -59,12 +61,12 @@ pub fn egress_client(reach: &EgressRule) -> Result<Client, String> {
 }
 
 fn build_egress_client(reach: &EgressRule) -> Result<Client, String> {
-    // Building a client without a provider would panic; the daemon installs one first thing.
+    // Check for a TLS provider, because building the client would panic without it. The daemon installs the provider at startup.
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         return Err("no HTTP client: no TLS provider is installed in this process".to_owned());
     }
-    // An IP address in a URL bypasses the resolver, so the proxy hook checks it. A forbidden address gets a proxy whose name the resolver
-    // rejects, which fails the request.
+    // Check the host in the proxy hook, because an IP address in a URL bypasses the DNS resolver. To make a request to a forbidden address
+    // fail, route it to a proxy whose host name the resolver rejects.
     let rule = reach.clone();
     let forbidden = Proxy::custom(move |url| {
         let host = url.host_str().unwrap_or_default();
@@ -82,7 +84,7 @@ fn build_egress_client(reach: &EgressRule) -> Result<Client, String> {
         .map_err(|e| format!("no HTTP client: {}", format_error_chain(&e)))
 }
 
-/// Resolves names to the addresses that a rule allows.
+/// A DNS resolver that returns only the IP addresses allowed by an egress rule.
 struct EgressResolver(EgressRule);
 
 impl Resolve for EgressResolver {
@@ -101,7 +103,7 @@ async fn resolve(reach: EgressRule, name: Name) -> Result<Addrs, BoxedError> {
     Ok(Box::new(filter_allowed(&reach, found)?.into_iter()))
 }
 
-/// Returns the allowed ones of several addresses, or says why there are none.
+/// Returns the addresses in `found` that the rule allows. If the rule rejects every address, returns the first rejection as an error.
 fn filter_allowed(reach: &EgressRule, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, BoxedError> {
     let mut refusal = None;
     let check = |address: &SocketAddr| match reach.check(address.ip()) {

@@ -1,9 +1,10 @@
-//! `http`: one request, judged by the status of its response and, where the task asks for it, by the response's headers and body.
+//! The action `http`: sends one request. The response's status decides whether the run succeeds. A task can also set conditions on the
+//! response's headers and body.
 //!
-//! Redirects are not followed: the response is judged as it is. Followed, a POST would silently become a GET, and headers meant for one
-//! host would reach another.
+//! Redirects are not followed. Following a redirect would silently turn a POST into a GET, and would send headers meant for one host to
+//! another host.
 //!
-//! A URL may hold secrets, in its path too: reasons name the host at most.
+//! Failure reasons show at most the host of a URL, because the rest, including the path, may contain secrets.
 
 use super::{Outcome, egress_client, format_timeout, on_behalf_of, secrets};
 use crate::WorkerClock;
@@ -29,11 +30,11 @@ use tokio::sync::watch;
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Number of characters of the cluster's id in the idempotency key.
 const CLUSTER_ID_PREFIX_CHARS: usize = 8;
-/// The trace to which the request belongs.
+/// Header that identifies the trace to which the request belongs.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-/// Maximum number of bytes that are read of a response body. The rest is ignored.
+/// Maximum number of bytes to read from a response body. The rest is ignored.
 const BODY_BYTES_MAX: usize = 1024 * 1024;
-/// Request timeout of tasks that set none.
+/// Default request timeout, used if the task does not set a timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// Longest delay that `Retry-After` can ask for, so that a server's mistake cannot postpone the run for ever.
 const RETRY_AFTER_MS_MAX: u64 = 24 * 60 * 60 * 1000;
@@ -56,8 +57,8 @@ impl HttpExecutor {
         Self { clock, cluster }
     }
 
-    /// Returns the idempotency key of a run. It contains the cluster's id, because a restored cluster reuses the run numbers since its
-    /// backup, and a server would ignore these runs as repeats.
+    /// Returns the idempotency key of a run. The key includes the cluster's id, because a cluster restored from a backup reuses the run
+    /// numbers that were issued after that backup. Without the id, a server would ignore the new runs as repeats.
     fn idempotency_key(&self, job: &Job) -> String {
         let cluster = self.cluster.borrow();
         match cluster.get(..CLUSTER_ID_PREFIX_CHARS).unwrap_or(cluster.as_str()) {
@@ -163,7 +164,7 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         let mut value = value.map_err(|_| {
             format!("the value of header {name} is not allowed: it must be one line, without control characters")
         })?;
-        // Kept out of debug output.
+        // Mark the value as sensitive, so that it does not appear in debug output.
         value.set_sensitive(true);
         // The task's headers replace the default headers that were set above.
         if [IDEMPOTENCY_KEY, AUTHORIZATION, ACCEPT_ENCODING, TRACEPARENT].contains(&name) && !own.contains(&name) {
@@ -173,7 +174,8 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         request.headers_mut().append(name, value);
     }
     if let Some(secret) = &action.secret_input {
-        // A shorter `Content-Length` would send only a part of the secret. If the server echoed that part, it would not be masked.
+        // Ignore the task's `Content-Length` header, because a value that is too small would truncate the secret. If the server echoed the
+        // truncated secret, masking would not recognize it.
         request.headers_mut().remove(CONTENT_LENGTH);
         *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
     } else if !action.body.is_empty() {
@@ -198,7 +200,8 @@ fn outcome_from_response(job: &Job, response: &Response, success: &[u32], now: T
         Some(target) => {
             let target = target.to_str().ok().and_then(|target| Url::parse(target).ok());
             let place = match target {
-                // The parser changes the spelling of a host, so the mask would miss a secret in it.
+                // Hide the redirect target if the task has secrets. The URL parser normalizes host names, so masking could miss a secret in
+                // the host.
                 Some(_) if has_secrets(job) => "another address".to_owned(),
                 Some(target) => format!("{}://{}", target.scheme(), format_host_and_port(&target)),
                 None => "another path".to_owned(),
@@ -215,7 +218,7 @@ fn has_secrets(job: &Job) -> bool {
     job.secrets.values().next().is_some()
 }
 
-/// Checks the headers and the body of a response. Blocks.
+/// Checks a response's headers and body against the task's conditions. This blocks the calling thread.
 fn check_expectations(action: &HttpAction, headers: &[(HeaderName, Vec<u8>)], body: &[u8]) -> Result<(), String> {
     for Header { name, value: pattern } in &action.expect_headers {
         let regex = compile_pattern(pattern)?;
@@ -235,7 +238,7 @@ fn check_expectations(action: &HttpAction, headers: &[(HeaderName, Vec<u8>)], bo
     }
 }
 
-/// Returns the delay that an overloaded server asks for with `Retry-After`, in milliseconds: at most a day.
+/// Returns the delay that an overloaded server requests with `Retry-After`, in milliseconds. The delay is capped at one day.
 pub fn requested_delay_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u64> {
     let is_overloaded = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
     retry_after_ms(headers.get(RETRY_AFTER).filter(|_| is_overloaded)?.to_str().ok()?, now)
@@ -251,7 +254,7 @@ fn retry_after_ms(value: &str, now: Timestamp) -> Option<u64> {
     Some(if ms == 0 { RETRY_AFTER_MS_DEFAULT } else { ms.min(RETRY_AFTER_MS_MAX) })
 }
 
-/// Reads a date in any of the three forms that HTTP has: today's, and two obsolete ones.
+/// Parses an HTTP date in the current standard format, or in either of the two obsolete formats.
 fn parse_http_date(text: &str) -> Option<Timestamp> {
     let today = || Some(jiff::fmt::rfc2822::parse(text).ok()?.timestamp());
     let former = |format: &str| {
@@ -262,7 +265,8 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
     Some(Timestamp::from_millis(at.as_millisecond()))
 }
 
-/// Passes the beginning of the body on to the output, decompressed and masked, and returns it when it is to be kept.
+/// Reads the response body up to the size limit, decompresses it, masks secrets, and writes it to the run's output. If `keep` is set, also
+/// returns the body.
 async fn read_body(
     job: &Job,
     response: &mut Response,
@@ -277,8 +281,8 @@ async fn read_body(
         return if keep { Err(note.to_owned()) } else { Ok(Vec::new()) };
     }
     let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
-    // Do not stream if there are secrets. Masking delays bytes that match the start of a secret, so the live output would confirm a guess
-    // that the server echoes.
+    // Do not stream the body to the output if the task has secrets. Masking holds back bytes that match the start of a secret. An attacker
+    // could have the server echo a guess, and see from the delay in the live output that the guess is right.
     let is_streamed = encoding.is_none() && !has_secrets(job);
     let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", format_error_chain(&e.without_url()));
     while room > 0
@@ -332,7 +336,7 @@ impl Encoding {
             // The body is empty, for example in the response to `HEAD`.
             (_, None) => Box::new(io::empty()),
             (Self::Gzip, _) => Box::new(MultiGzDecoder::new(body)),
-            // The header of zlib begins with an 8 in the lower half of the byte. Some servers leave it out.
+            // Some servers send `deflate` data without the zlib header. Detect that header by its first byte, whose low four bits are 8.
             (Self::Deflate, Some(first)) if first & 0x0f == 8 => Box::new(ZlibDecoder::new(body)),
             (Self::Deflate, _) => Box::new(DeflateDecoder::new(body)),
         };

@@ -1,8 +1,8 @@
-//! `kubernetes`: runs a Job and waits for its end.
+//! The action `kubernetes`: runs a Kubernetes Job and waits for it to end.
 //!
-//! The Job lives in the cluster, not on this worker. Its name says which try of which run it is, so a worker that takes over the run finds
-//! the Job of the one before, and nothing starts twice. So a worker that loses contact or is stopped leaves the Job alone, with either
-//! delivery, and keeps no record of it.
+//! The Job runs in the Kubernetes cluster, not on this worker. Its name identifies the run and the try. A worker that takes over the run
+//! can therefore reattach to the previous worker's Job, and nothing starts twice. For this reason, a worker that is stopped or loses
+//! contact with the leader leaves the Job running, under both delivery guarantees. The worker keeps no local record of the Job.
 
 pub(super) mod api;
 mod log;
@@ -28,16 +28,18 @@ use tokio::time::{Instant, sleep};
 
 /// How often to poll a Job.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay of the run if the API does not respond while the Job is created. The next attempt reattaches to the Job if it exists.
+/// How long the run is postponed if Kubernetes does not respond to the request that creates the Job. The next attempt reattaches to the Job
+/// if it exists.
 const API_TIMEOUT_RETRY_DELAY_MS: u64 = 10_000;
-/// How long the creation of a Job is retried. Ended Jobs are kept for longer, so a late request cannot run a Job a second time.
+/// How long to keep retrying the request that creates a Job. Kubernetes keeps an ended Job for longer than this, so a late retry finds the
+/// name taken and cannot run the Job a second time.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often the API is asked for the pod of a Job that has ended. Without it, exit code and end of the output are not known.
+/// Maximum number of tries to fetch the pod of an ended Job. The pod is needed for the exit code and the last part of the output.
 const POD_LOOKUP_TRIES: usize = 5;
-/// Time for the pods of a deleted Job to end. By default, they have 30 s themselves.
+/// How long to wait for the pods of a deleted Job to terminate. For comparison, a pod's default grace period is 30 s.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Why the pods of attempts have not started, by attempt.
+/// Maps each waiting attempt to its run, and to the reason why its pod has not started.
 pub(crate) type PodWaitReasons = BTreeMap<AttemptToken, (RunId, String)>;
 
 /// Why the wait for a Job has ended.
@@ -45,16 +47,16 @@ enum JobEnd {
     /// The Job has completed or failed, with this status condition.
     Ended(Value),
     Deleted,
-    /// Its pod has not started in time, for this reason.
+    /// The Job's pod did not start in time. The string gives the reason.
     Stuck(String),
 }
 
-/// Runs Jobs of Kubernetes.
+/// Runs Kubernetes Jobs.
 pub struct KubernetesExecutor {
     rules: OwnerRules,
     /// The cluster's id, once it is known.
     cluster: watch::Receiver<String>,
-    /// Connected when it is first needed.
+    /// The Kubernetes client, which is created on first use.
     client: OnceCell<kube::Client>,
     waits: watch::Sender<PodWaitReasons>,
 }
@@ -64,7 +66,8 @@ impl KubernetesExecutor {
         Self { rules, cluster, client: OnceCell::new(), waits: watch::Sender::default() }
     }
 
-    /// Returns a watch of the attempts that have waited for their pod. The worker reports it as their progress.
+    /// Returns a channel with the reasons why attempts are waiting for their pods. The worker reports each reason as that attempt's
+    /// progress.
     pub(crate) fn watch_wait_reasons(&self) -> watch::Receiver<PodWaitReasons> {
         self.waits.subscribe()
     }
@@ -97,7 +100,7 @@ impl KubernetesExecutor {
         let ended = match followed {
             None => return self.handle_stop(job, &template, stop).await,
             Some(JobEnd::Deleted) => return Outcome::failure(format!("the Job {name} was deleted while it ran")),
-            // Delete the Job, or its pod could still start and run beside the next try.
+            // Delete the Job. Otherwise its pod could still start, and run at the same time as the next try.
             Some(JobEnd::Stuck(reason)) => return delete(&api, &name, Outcome::failure(reason)).await,
             Some(JobEnd::Ended(condition)) => condition,
         };
@@ -108,7 +111,7 @@ impl KubernetesExecutor {
         outcome_from_job_end(&ended, &pod, job)
     }
 
-    /// Returns the namespace of the Job, if the worker's owner allows it.
+    /// Returns an API client for the Job's Kubernetes namespace. Fails if the worker's owner does not allow that namespace.
     async fn api_for_job_namespace(&self, template: &Value) -> Result<Api, String> {
         let named = template["metadata"]["namespace"].as_str().or(self.rules.sole_kubernetes_namespace());
         // If the owner allows no namespace, do not even connect to Kubernetes.
@@ -140,7 +143,7 @@ impl KubernetesExecutor {
                 answer => answer,
             };
             match answer {
-                // It is being deleted, and its name is free again soon.
+                // A Job with this name is being deleted. Try again, because the name will soon be free.
                 Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {}
                 Ok(found) => break found,
                 Err(ApiError::Missing) if job.reattach_only => {
@@ -160,7 +163,8 @@ impl KubernetesExecutor {
             return Err(Outcome::failure(format!("there is another Job with the name {name}; delete it")));
         }
         if job.delivery == DeliveryGuarantee::AtMostOnce && found["spec"]["podReplacementPolicy"] != "Failed" {
-            // Without `podReplacementPolicy`, Kubernetes could start a second pod. The run fails even if the deletion does.
+            // Delete the Job, because without `podReplacementPolicy` Kubernetes could start a second pod. Ignore a failed deletion, because
+            // the run fails either way.
             let _ = api.delete(&name).await;
             let reason = "this release of Kubernetes starts a deleted pod again, so it cannot run tasks at most once; use 1.29 or later";
             return Err(Outcome::failure(reason));
@@ -201,7 +205,7 @@ impl KubernetesExecutor {
             {
                 let wait = WaitReason::for_job(api, &found, pod.as_ref()).await;
                 self.report_wait_reason(job, wait.as_ref());
-                // Each reason to wait has its own timeout, so the clock restarts when the timeout changes.
+                // The timeout depends on why the pod is waiting. Restart the timer if a new reason has a different timeout.
                 let timeout = wait.as_ref().map(WaitReason::timeout);
                 since = since.filter(|(before, _)| Some(*before) == timeout);
                 if let Some((wait, timeout)) = wait.zip(timeout)
@@ -215,7 +219,7 @@ impl KubernetesExecutor {
         }
     }
 
-    /// Publishes what the pod of an attempt waits for. A start without a delay is not worth a report.
+    /// Publishes why an attempt's pod has not started. Publishes nothing if the pod starts normally.
     fn report_wait_reason(&self, job: &Job, wait: Option<&WaitReason>) {
         self.waits.send_if_modified(|waits| {
             let text = match wait {
@@ -229,7 +233,7 @@ impl KubernetesExecutor {
     }
 }
 
-/// Deletes a Job, and returns `outcome` once it is gone with its pods.
+/// Deletes a Job, waits until the Job and its pods are gone, and then returns `outcome`.
 async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
     let give_up = Instant::now() + DELETE_TIMEOUT;
     loop {
@@ -246,7 +250,7 @@ async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
     }
 }
 
-/// Returns the pod of a Job that has ended, if there still is one.
+/// Returns the newest pod of an ended Job, or JSON null if the pod is gone or cannot be fetched.
 async fn last_pod(api: &Api, name: &str) -> Value {
     for _ in 0..POD_LOOKUP_TRIES {
         match api.pod(name).await {
@@ -257,7 +261,7 @@ async fn last_pod(api: &Api, name: &str) -> Value {
     Value::Null
 }
 
-/// Returns the outcome of a Job, from the condition with which it ended and its pod, as far as there is one.
+/// Derives the outcome from the Job's final status condition `end`, and from its pod. `pod` is JSON null if the pod was not found.
 fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     let status = &pod["status"];
     let failed = pod::first_failed_container(pod);
@@ -272,7 +276,8 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
         return Outcome::stopped_with_cause(StopCause::TimeLimit(limit)).with_code(code);
     }
-    // Prefer the pod's reason. The Job usually reports only its backoff limit, which the user has not set.
+    // Prefer the pod's failure reason. The Job usually reports only that it has exceeded its backoff limit, which says little to a user who
+    // never set that limit.
     let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
     Outcome::failure(reason.unwrap_or_else(|| {
         if end["reason"] == "BackoffLimitExceeded" {

@@ -1,10 +1,12 @@
-//! `mail`: one message, handed to the relay that the worker's node is set up with.
+//! The action `mail`: sends one message through the worker's configured SMTP relay.
 //!
-//! What the relay answers decides: taken is success, a 5xx is a failure, a 4xx means later and uses up no try. When no reply comes the
-//! mail may or may not be on its way; a further try sends it again under the same `Message-ID`, by which its receivers can tell.
+//! The relay's reply decides the outcome. If the relay accepts the mail, the run succeeds. A 5xx reply is a failure. A 4xx reply postpones
+//! the run without using up a try. If no reply arrives, the mail may or may not have been sent. The next try then uses the same
+//! `Message-ID`, so that recipients can recognize a duplicate.
 //!
-//! A relay answers for each recipient, and the others get the mail even if it refuses one. The run has then failed, or tries again
-//! later, and names who did not get it. Its result lists who has the mail, and the next attempt leaves them out.
+//! The relay accepts or rejects each recipient separately, and the accepted recipients always get the mail. If a recipient is rejected, the
+//! run fails or is postponed, and its reason names that recipient. The run's result lists who already has the mail, and the next attempt
+//! skips those recipients.
 
 use super::{Outcome, format_timeout};
 use crate::WorkerClock;
@@ -41,9 +43,9 @@ const SNOOZE_MS: u64 = 5 * 60 * 1000;
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Reply code with which a relay closes the connection. It does not mean that the current recipient was rejected.
 const SMTP_CLOSING_CODE: u16 = 421;
-/// Maximum number of bytes that are read of the password file.
+/// Maximum number of bytes to read from the password file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
-/// Maximum number of bytes that are read of the certificate file.
+/// Maximum number of bytes to read from the certificate file.
 const CA_BYTES_MAX: u64 = 1024 * 1024;
 
 /// How the connection to a relay is protected.
@@ -51,36 +53,36 @@ const CA_BYTES_MAX: u64 = 1024 * 1024;
 #[serde(rename_all = "lowercase")]
 #[clap(rename_all = "lowercase")]
 pub enum SmtpTls {
-    /// Not at all: for a relay on the same machine.
+    /// No encryption, for a relay on the same machine.
     None,
-    /// By STARTTLS, without which nothing is sent.
+    /// STARTTLS. No mail is sent unless the upgrade succeeds.
     #[default]
     StartTls,
-    /// By TLS from the first byte.
+    /// TLS from the first byte.
     Tls,
 }
 
-/// The relay that takes mails.
+/// Connection settings for the SMTP relay.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Relay {
-    /// Name or address; its certificate must be for it.
+    /// Host name or IP address of the relay. The relay's TLS certificate must be valid for this host.
     pub host: String,
     /// Usually 587 with STARTTLS, 465 with TLS, 25 without either.
     pub port: u16,
     /// How the connection is protected.
     pub tls: SmtpTls,
-    /// Certificates, PEM, that are trusted beside those of the system; read for each mail.
+    /// PEM file with certificates to trust in addition to the system's certificates. The file is read again for each mail.
     pub ca: Option<PathBuf>,
-    /// The name to log in with, and the file that holds the password; read for each mail, so that it can be changed.
+    /// User name and password file for the login. The file is read again for each mail, so that the password can be changed.
     pub login: Option<(String, PathBuf)>,
 }
 
-/// What mails are sent with.
+/// Settings for sending mail.
 #[derive(Clone)]
 pub struct MailOptions {
-    /// The relay. Without one, every mail fails.
+    /// The SMTP relay. If this is `None`, every mail fails.
     pub relay: Option<Relay>,
-    /// Sender for tasks that name none.
+    /// Default sender address, used if a task does not set a sender.
     pub from: Option<String>,
     /// Timeout of the whole exchange with the relay.
     pub timeout: Duration,
@@ -139,11 +141,11 @@ impl MailExecutor {
         message_id(&format!("run-{}-{}", run.task, run.number), &(self.options.cluster)())
     }
 
-    /// Hands a mail to the relay under this `Message-ID`, for the recipients that are not among `delivered`, and adds to that list those
-    /// for whom the relay has taken it. Returns the relay's reply, as a number and for people.
+    /// Sends a mail through the relay, with `id` as its `Message-ID`. Skips the recipients that are already in `delivered`, and adds each
+    /// newly accepted recipient to that list. Returns the relay's reply code and a human-readable text.
     ///
     /// # Errors
-    /// Not all recipients got the mail. The error is the outcome for the attempt.
+    /// Fails if any recipient did not get the mail. The error is the attempt's outcome.
     pub async fn deliver(
         &self,
         mail: &Action,
@@ -197,17 +199,18 @@ impl MailExecutor {
         for address in cc {
             message = message.cc(mailbox(address)?);
         }
-        // Some relays take a dot between two bare carriage returns for the end of the mail, and what follows for commands.
+        // Normalize the line ends. Some relays treat a dot between two bare carriage returns as the end of the mail, and would execute the
+        // remaining text as SMTP commands.
         message
             .body(text.replace("\r\n", "\n").replace('\r', "\n"))
             .map_err(|e| format!("no mail can be made of it: {}", format_error_chain(&e)))
     }
 }
 
-/// The result of an attempt that did not reach everybody.
+/// The result that an attempt stores if the mail did not reach all recipients. It tells the next attempt whom to skip.
 #[derive(Serialize, Deserialize, Default)]
 struct DeliveredRecipients {
-    /// Recipients that have the mail.
+    /// Recipients for whom the relay has already accepted the mail.
     delivered: Vec<String>,
 }
 
@@ -216,8 +219,8 @@ impl DeliveredRecipients {
         serde_json::from_slice(result).unwrap_or_else(|_| Self::default()).delivered
     }
 
-    /// Encodes the list as a run's result. Addresses beyond the size limit are dropped, and get the mail again. About a hundred long ones
-    /// fit.
+    /// Encodes the list as a run's result. About a hundred long addresses fit within the size limit. Further addresses are dropped, so a
+    /// retry sends the mail to those recipients again.
     fn encode(mut self) -> Vec<u8> {
         while !self.delivered.is_empty() {
             match serde_json::to_vec(&self) {
@@ -229,7 +232,7 @@ impl DeliveredRecipients {
     }
 }
 
-/// Returns a `Message-ID` that is the same for each try to send the mail `name`, and differs between clusters.
+/// Returns a `Message-ID` for the mail identified by `name`. The id stays the same when sending is retried, but differs between clusters.
 pub fn message_id(name: &str, cluster: &str) -> String {
     let cluster = if cluster.is_empty() { "cluster" } else { cluster };
     format!("<{name}@{cluster}.sched.invalid>")
@@ -240,7 +243,7 @@ fn mailbox(address: &str) -> Result<Mailbox, String> {
     Ok(Mailbox::new(None, address))
 }
 
-/// Connects to the relay, protected as configured, and logs in.
+/// Connects to the relay with the configured TLS mode, and logs in.
 async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection, Outcome> {
     let parameters = || {
         let mut builder = TlsParameters::builder(relay.host.clone());
@@ -281,10 +284,10 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
     connected.await.map_err(|e| smtp_error_outcome(relay, &e))
 }
 
-/// Reads the certificates of a file.
+/// Reads certificates from a PEM file.
 ///
 /// # Errors
-/// It cannot be read, or holds none.
+/// Fails if the file cannot be read, or contains no certificate.
 pub(crate) fn read_certificates(file: &Path) -> Result<Certificate, String> {
     let mut pem = Vec::new();
     std::fs::File::open(file)
@@ -298,7 +301,7 @@ pub(crate) fn read_certificates(file: &Path) -> Result<Certificate, String> {
     Certificate::from_pem(&pem).map_err(|e| format!("holds what is no certificate: {}", format_error_chain(&e)))
 }
 
-/// Reads a password: the file without the end of its last line.
+/// Reads a password from a file, and strips trailing line breaks.
 async fn read_password(file: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     let file = tokio::fs::File::open(file).await?;
@@ -306,8 +309,8 @@ async fn read_password(file: &Path) -> std::io::Result<String> {
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Sends a mail to the recipients that are not in `delivered`, and adds the accepted ones to that list. Returns the relay's reply (`None`
-/// if it accepted nobody) and the rejected recipients.
+/// Sends a mail to the recipients that are not in `delivered`, and adds the accepted recipients to that list. Returns the relay's reply
+/// (`None` if it accepted nobody) and the rejected recipients.
 async fn send_message(
     connection: &mut AsyncSmtpConnection,
     envelope: &Envelope,
@@ -338,7 +341,7 @@ async fn send_message(
     Ok((Some(response), refused))
 }
 
-/// The outcome when the relay refused some recipients, or all.
+/// Returns the outcome for a mail if the relay rejected some or all of its recipients.
 fn refused_recipients_outcome(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it: bool) -> Outcome {
     let named: Vec<_> = refused.iter().map(|(to, error)| format!("{to} ({})", format_error_chain(error))).collect();
     let others = if others_have_it { "; the others have it" } else { "" };
@@ -346,10 +349,11 @@ fn refused_recipients_outcome(relay: &Relay, refused: &[(Address, smtp::Error)],
     undelivered_outcome(relay, &format!(" for {}{others}", named.join(", ")), &errors)
 }
 
-/// The outcome when the relay accepted no recipient, or did not answer.
+/// Returns the outcome for an SMTP error that affects the whole mail, including a relay that does not reply.
 fn smtp_error_outcome(relay: &Relay, error: &smtp::Error) -> Outcome {
     let mut what = format!(": {}", format_error_chain(error));
-    // `openssl req -x509` marks a self-signed certificate as that of an authority.
+    // Add a hint, because `openssl req -x509` by default marks a self-signed certificate as a CA certificate, which is not valid for a
+    // server.
     if what.contains("CaUsedAsEndEntity") {
         what += "; its certificate is that of an authority: create it with `openssl req -x509 -addext basicConstraints=CA:FALSE …`";
     }

@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Delay of a run that its worker has returned without a start, because it stops.
+/// How long a run is postponed if its worker is stopping and hands the run back without starting it.
 const NOT_STARTED_SNOOZE_MS: u64 = 1_000;
 
 /// How an execution ended.
@@ -46,17 +46,17 @@ const NOT_STARTED_SNOOZE_MS: u64 = 1_000;
 pub struct Outcome {
     /// The executor's verdict. `None` if the execution was stopped.
     pub verdict: Option<Verdict>,
-    /// Exit code of a command, status of an HTTP exchange, answer of a mail relay.
+    /// A command's exit code, an HTTP response's status, or a mail relay's reply code.
     pub exit_code: Option<i32>,
-    /// What the processes of a command have used.
+    /// CPU time and memory that a command's processes have used.
     pub usage: Option<ResourceUsage>,
-    /// Why it was ended, if not by the worker.
+    /// Why the execution was stopped. It is set if a supervisor or Kubernetes stopped the execution, rather than the worker itself.
     pub cause: Option<StopCause>,
-    /// With success, the result of the run. Otherwise what its next attempt gets as `last_result`.
+    /// On success, this is the run's result. Otherwise, it is passed to the next attempt as `last_result`.
     pub result: Vec<u8>,
-    /// When it ended, if that was before this worker started.
+    /// End time of the execution. It is set if the execution ended before this worker process started.
     pub ended_at: Option<Timestamp>,
-    /// Whether it has not ended, but continues without this worker.
+    /// Whether the execution is still running, and continues without this worker process.
     pub is_detached: bool,
 }
 
@@ -65,39 +65,39 @@ impl Outcome {
         Self { verdict: Some(verdict), ..Self::default() }
     }
 
-    /// It succeeded.
+    /// Returns the outcome of a successful execution.
     pub fn success() -> Self {
         Self::new(Verdict::Success)
     }
 
-    /// It failed.
+    /// Returns the outcome of an execution that failed for `reason`.
     pub fn failure(reason: impl Into<String>) -> Self {
         Self::new(Verdict::Failure { reason: reason.into() })
     }
 
-    /// It asks to be tried again after a delay.
+    /// Returns an outcome that asks for the run to be tried again after `delay_ms`.
     pub fn snooze(delay_ms: u64, reason: impl Into<String>) -> Self {
         let reason = reason.into();
         Self::new(Verdict::Snooze { delay_ms, reason })
     }
 
-    /// It is unknown how it ended, or whether it has.
+    /// Returns the outcome of an execution that the worker has lost track of. It is unknown whether and how the execution ended.
     pub fn lost(reason: impl Into<String>) -> Self {
         Self::new(Verdict::Lost { reason: reason.into() })
     }
 
-    /// It is unknown how the execution ended, and no other worker can find out.
+    /// Returns the outcome of an execution whose result is unknown, and cannot be determined by another worker either.
     pub fn permanently_unknown(reason: impl Into<String>) -> Self {
         Self::new(Verdict::Unknown { reason: reason.into() })
     }
 
-    /// It ended because it was told to.
+    /// Returns the outcome of an execution that ended because it was asked to stop.
     pub fn stopped() -> Self {
         Self::default()
     }
 
-    /// It was told to end before anything had started. If that is no fault of the run, it may start elsewhere, even with at-most-once
-    /// delivery.
+    /// Returns the outcome of an execution that was stopped before it started anything. If the cause is that the worker is stopping, the
+    /// run may start on another worker, even with at-most-once delivery.
     pub fn stopped_before_start(stop: &StopSignal) -> Self {
         match stop.cause() {
             Some(StopCause::Leaving) => Self::snooze(NOT_STARTED_SNOOZE_MS, "not started: the worker is stopping"),
@@ -105,12 +105,12 @@ impl Outcome {
         }
     }
 
-    /// It continues without this worker.
+    /// Returns the outcome of an execution that keeps running without this worker process.
     pub fn detached() -> Self {
         Self { is_detached: true, ..Self::stopped() }
     }
 
-    /// It was ended by its supervisor.
+    /// Returns the outcome of an execution that was stopped for `cause`, for example by its supervisor.
     pub fn stopped_with_cause(cause: StopCause) -> Self {
         Self { cause: Some(cause), ..Self::stopped() }
     }
@@ -124,8 +124,9 @@ impl Outcome {
 
 /// Runs actions.
 ///
-/// An executor ends soon after `stop` reaches *terminate* and at once after *kill*, and nothing of what it started is left when it
-/// returns, unless the outcome is detached. Dropping the future has the effect of the worker's death.
+/// An executor must return soon after `stop` signals *terminate*, and immediately after it signals *kill*. When the executor returns,
+/// nothing that it started may still be running, unless the outcome is detached. Dropping the future has the same effect on the action as a
+/// crash of the worker.
 pub trait Executor: Send + Sync {
     /// Runs the job's action to its end.
     fn execute<'a>(
@@ -138,17 +139,17 @@ pub trait Executor: Send + Sync {
 
 /// All executors of a worker.
 pub struct Executors {
-    /// Processes.
+    /// Runs commands.
     pub command: CommandExecutor,
-    /// HTTP requests.
+    /// Sends HTTP requests.
     pub http: HttpExecutor,
-    /// Mails.
+    /// Sends mails.
     pub mail: MailExecutor,
-    /// Containers.
+    /// Runs containers.
     pub container: ContainerExecutor,
-    /// Jobs of Kubernetes.
+    /// Runs Kubernetes Jobs.
     pub kubernetes: KubernetesExecutor,
-    /// The work of the cluster itself, in the worker of a node.
+    /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this executor.
     pub node: Option<NodeQueueExecutor>,
 }
 
@@ -181,14 +182,14 @@ impl Executor for Executors {
 #[derive(Clone)]
 pub struct NodeQueueExecutor(pub Arc<dyn Executor>);
 
-/// Returns the id of the cluster once it is known, or the outcome of a run whose worker ends first.
+/// Waits until the cluster's id is known, and returns it. If the worker stops first, returns a stopped outcome as the error.
 async fn wait_for_cluster_id(cluster: &watch::Receiver<String>) -> Result<String, Outcome> {
     let mut cluster = cluster.clone();
     let known = cluster.wait_for(|id| !id.is_empty()).await.map(|id| id.clone());
     known.map_err(|_| Outcome::stopped())
 }
 
-/// Writes a duration as task documents do: `30s`.
+/// Formats a duration in the syntax of task documents, such as `30s`.
 pub fn format_timeout(duration: Duration) -> String {
     format_duration(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }

@@ -11,14 +11,15 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Delay of a run for which this machine has no process, memory, file handle or disk space left.
+/// How long a run is postponed if this machine has run out of processes, memory, file handles or disk space.
 const NO_RESOURCES_DELAY_MS: u64 = 5_000;
-/// Delay of a run whose start was never tried, because the lease was too old or all start requests were lost.
+/// How long a run is postponed if the supervisor never tried to start its program, because the lease was too old or all start requests were
+/// lost.
 const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
 /// Maximum length of a script's `#!` line, as in the kernel.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
 
-/// Where a program was to start.
+/// The working directory and `PATH` with which the worker tried to start a program.
 #[derive(Clone, Copy)]
 pub(super) struct StartPlace<'a> {
     pub(super) dir: &'a Path,
@@ -30,7 +31,8 @@ pub(super) struct StartPlace<'a> {
 pub(super) fn outcome_from_start_error(program: &str, error: &io::Error) -> Outcome {
     let passing = [Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::TXTBSY, Errno::NOSPC, Errno::DQUOT];
     match Errno::from_io_error(error) {
-        // The supervisor reports this error if the lease was too old for a start. The program is not at fault.
+        // The supervisor reports this error if it did not start the program because the lease was last renewed too long ago. The program is
+        // not at fault.
         Some(Errno::TIME) => {
             let reason = format!("{program:?} was not started: the last heartbeat was acknowledged too long before");
             Outcome::snooze(NOT_TRIED_RETRY_DELAY_MS, reason)
@@ -52,14 +54,15 @@ pub(super) fn outcome_from_start_error(program: &str, error: &io::Error) -> Outc
     }
 }
 
-/// Looks for the cause of an error in the program's files. Blocks.
+/// Inspects the program's file to explain why starting it failed with `errno`. Does blocking I/O.
 pub(super) fn explain_start_error(
     program: &str,
     StartPlace { dir, path }: StartPlace<'_>,
     errno: Errno,
 ) -> Option<String> {
     let file = find_program(program, dir, path);
-    // If the user may not enter a folder of `PATH`, the system reports "permission denied" for any missing program.
+    // Treat "permission denied" as "not found" if the program does not exist. The system reports that error for any missing program if the
+    // user cannot enter one of the folders in `PATH`.
     let errno = match (errno, &file) {
         (Errno::ACCESS, None) if !program.contains('/') => Errno::NOENT,
         _ => errno,
@@ -95,8 +98,8 @@ fn read_shebang(file: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(first.strip_prefix(b"#!")?).into_owned())
 }
 
-/// Opens a file that belongs to a task, unless it is something else. A script can replace itself by a named pipe, and opening that would
-/// wait forever.
+/// Opens a task's file, and fails if it is not a regular file. A script could replace itself with a named pipe, and opening a pipe would
+/// block forever.
 fn open_regular(path: &Path) -> io::Result<File> {
     let open = |flags: OFlags, path: &Path| {
         let flags = flags.bits().cast_signed();
@@ -136,8 +139,8 @@ fn describe_missing_interpreter(program: &str, file: &Path) -> String {
     }
 }
 
-/// Finds the file as the system does: by `PATH` unless the name has a slash. The result has no links: one through `/proc/self` would lead
-/// to the worker's open files, past folders that are closed to the user.
+/// Finds a program's file as the system does: searches `PATH`, unless the name contains a slash. Resolves all symbolic links, because a
+/// link through `/proc/self` could reach the worker's open files, even in folders that the task's user cannot enter.
 fn find_program(program: &str, dir: &Path, path: &OsStr) -> Option<PathBuf> {
     if program.contains('/') {
         return dir.join(program).canonicalize().ok();

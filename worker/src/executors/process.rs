@@ -9,14 +9,15 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::process::{Child, Command};
 
-/// A running process that leads its own group.
+/// A running process that leads its own process group.
 ///
-/// The group's number is the process's own. While the process has not been *reaped*, no other group can get that number, so signals are
-/// sent only before: the end is seen through a pidfd, which reaps nothing; then the group is killed; then the process is reaped.
+/// The group id equals the process id, and the system can reuse that id once the process is reaped. So signals are only sent before
+/// reaping. First a pidfd detects the exit without reaping the process. Then the group is killed, and finally the process is reaped.
 pub(super) struct ProcessGroup {
     child: Child,
     group: Pid,
-    /// Becomes readable when the process has ended. Absent where the kernel has none; then the end is seen by reaping.
+    /// A pidfd that becomes readable when the process exits. It is `None` if the kernel does not support pidfds. The exit is then detected
+    /// by reaping the process.
     ended: Option<AsyncFd<OwnedFd>>,
     reaped: bool,
 }
@@ -59,7 +60,7 @@ impl ProcessGroup {
     }
 
     async fn reap_quietly(&mut self) {
-        // The status stays with the child and is read by `reap`.
+        // Discard the exit status here. `Child` caches it, and `reap` reads it later.
         let _ = self.child.wait().await;
         self.reaped = true;
     }
@@ -75,10 +76,10 @@ impl ProcessGroup {
         }
     }
 
-    /// Kills what is left of the group and takes the exit status.
+    /// Kills the remaining processes in the group, and returns the main process's exit status.
     ///
     /// # Errors
-    /// Another caller has reaped the process.
+    /// Fails if other code has already reaped the process.
     pub(super) async fn reap(mut self) -> io::Result<ExitStatus> {
         self.signal(Signal::KILL);
         let status = self.child.wait().await;
@@ -96,7 +97,7 @@ fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 impl Drop for ProcessGroup {
-    /// Kills the group if the run was abandoned. The runtime then reaps the process.
+    /// Kills the process group, in case the run was abandoned. The async runtime then reaps the process.
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }

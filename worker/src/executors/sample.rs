@@ -1,4 +1,4 @@
-//! `sample`: sleeps, then succeeds or fails as told.
+//! The action `sample`: sleeps, and then succeeds or fails, as the task specifies.
 
 use super::Outcome;
 use crate::stop::{StopSignal, StopUrgency};

@@ -1,9 +1,9 @@
-//! Values of secrets in actions.
+//! Resolves the references to secrets in actions.
 
 use crate::wire::Secrets;
 use sched_proto::action::SecretRef;
 
-/// Returns what takes the place of a reference: its prefix and the value.
+/// Resolves a reference to a secret. Returns the reference's prefix followed by the secret's value.
 pub(super) fn resolve_secret_ref(secret: &SecretRef, values: &Secrets) -> Result<Vec<u8>, String> {
     let name = &secret.name;
     let value = values.get(name).ok_or_else(|| {

@@ -1,18 +1,19 @@
-//! Copies the log of a container or pod to an attempt's output. A reconnect reads the log from its start, so known bytes are skipped.
+//! Copies the log of a container or pod to an attempt's output. After a reconnect, the log is read again from its start, so the bytes that
+//! were already copied are skipped.
 
 use crate::output::OutputWriter;
 use tokio::sync::mpsc::{self, Sender};
 
-/// Standard output and errors.
+/// Number of output streams: stdout and stderr.
 pub(super) const OUTPUT_STREAM_COUNT: usize = 2;
 
-/// How much of each stream of a log is written.
+/// Number of bytes already copied to the attempt's output, for stdout and for stderr.
 #[derive(Default)]
 pub(super) struct WrittenOffsets([u64; OUTPUT_STREAM_COUNT]);
 
 impl WrittenOffsets {
-    /// Returns the bytes of `part` that were not written before. `seen` counts the bytes of each stream that the current read has passed.
-    /// If the start of the log was deleted meanwhile, some new bytes are skipped too.
+    /// Returns the bytes in `part` that have not been copied to the output yet. `seen` counts, for each stream, the bytes read so far in
+    /// the current pass over the log. If the start of the log was deleted since the previous pass, some new bytes are wrongly skipped.
     pub(super) fn skip_written<'a>(
         &mut self,
         stream: usize,
@@ -28,8 +29,8 @@ impl WrittenOffsets {
     }
 }
 
-/// Writes the parts that `read` sends, until it has ended. Reading and writing are separate futures, because only a read may be cancelled:
-/// after a cancelled write, nobody would know how much of the part is in the output.
+/// Writes the chunks that `read` sends to `output`, until `read` completes. Reading and writing are separate futures, so that the read can
+/// be cancelled without cancelling a write. After a cancelled write, it would be unknown how much of the chunk had reached the output.
 pub(super) async fn copy_log<F: Future>(
     output: &mut OutputWriter,
     read: impl FnOnce(Sender<Vec<u8>>) -> F,

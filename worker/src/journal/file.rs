@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// A file is written anew when it is larger than this and more than half of it is no longer needed.
+/// The journal file is compacted when it exceeds this size and has also doubled since it was opened or last compacted.
 const REWRITE_THRESHOLD_BYTES: u64 = 8 * 1024 * 1024;
 const FILE_NAME: &str = "journal";
 const TEMP_FILE_NAME: &str = "journal.new";
@@ -29,7 +29,7 @@ pub(super) struct JournalFile {
 }
 
 impl JournalFile {
-    /// Opens the journal of a folder, or makes one: the first time, or when the file was copied here.
+    /// Opens the journal in `dir`. Creates a new journal if the file does not exist, or if it was copied from elsewhere.
     pub(super) fn open(dir: &Path, sync: SyncFn) -> Result<Self, JournalError> {
         let path = dir.join(FILE_NAME);
         let io = |source| JournalError::Io { path: path.clone(), source };
@@ -85,7 +85,7 @@ impl JournalFile {
         })
     }
 
-    /// Returns the journal's id, position and openings, which the worker sends to the leader.
+    /// Returns the journal's id, position and session-opening nonces, which the worker sends to the leader.
     pub(super) fn state(&self) -> JournalInfo {
         JournalInfo { id: self.journal, position: Some(self.position), openings: self.book.openings.clone() }
     }
@@ -97,7 +97,7 @@ impl JournalFile {
         Ok(())
     }
 
-    /// Makes records durable: with one sync as long as they fit into one block. Returns those with a waiting caller.
+    /// Appends records, and syncs the file once for each block that they fill. Returns the records that a caller is waiting for.
     pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<AwaitedRecord>> {
         let marks = records.iter().filter_map(Record::awaited_record).collect();
         for records in split_into_blocks(records.into_iter()) {
@@ -116,7 +116,7 @@ impl JournalFile {
         Ok(marks)
     }
 
-    /// Compacts the file by dropping the records of attempts that the leader has recorded. The journal's position stays the same.
+    /// Compacts the file. Drops an attempt's records if the leader has already stored its result. The journal's position stays the same.
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
         let (file, bytes) = write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
         self.file = file;
@@ -126,7 +126,7 @@ impl JournalFile {
     }
 }
 
-/// Writes a whole file, and gives it its name once it is on disk.
+/// Writes a complete journal file under a temporary name, syncs it, and then renames it into place.
 fn write_new(
     dir: &Path,
     sync: &SyncFn,
@@ -148,7 +148,7 @@ fn write_new(
         length: position.length,
         head: position.head,
         forgotten: book.forgotten,
-        // Cannot overflow: the journal holds at most 10,000 attempts, and a block holds many of them.
+        // The number of blocks fits into a `u32`, because the journal holds at most 10,000 attempts, and each block holds many attempts.
         carried: u32::try_from(carried.len()).unwrap_or(u32::MAX),
     });
     let mut bytes = 0;
@@ -162,7 +162,7 @@ fn write_new(
     Ok((file, bytes))
 }
 
-/// Renames a journal that is no longer used, so that an operator can inspect it. This replaces the previously archived one.
+/// Renames a journal that is no longer used, so that an operator can inspect it. This replaces the previously archived journal.
 fn archive_refused_journal(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(FILE_NAME), dir.join("journal.refused"))
 }

@@ -1,14 +1,17 @@
-//! The worker's journal: the attempts that it was given and what became of them, on disk before anything acts on it.
+//! The worker's journal: a file that records the attempts that the worker was given, and their outcomes. A record is on disk before the
+//! worker acts on it.
 //!
-//! `S token` is durable before a process starts, `X token result` before its end is reported, `R token` before a refusal is. An attempt
-//! that is in the journal is never started. One thread writes: it takes whatever waits and makes it durable with one sync, so that all
-//! attempts that start or end together share it, and so that a slow disk does not stop tasks that only wait for the network.
+//! The record `S token` is synced before a process starts. `X token result` is synced before the attempt's end is reported, and `R token`
+//! before a refusal is reported. The worker never starts an attempt that is already in the journal. A dedicated thread writes all queued
+//! records with one sync. So attempts that start or end together share a sync, and a slow disk does not block tasks that only wait for the
+//! network.
 //!
-//! The records are a chain: each position (length and hash over all of them) says what came before. The leader keeps the highest that
-//! it was told, and refuses a journal that went backwards: it was restored or copied, and what it does not know may have run. A copy on
-//! the same machine is found at once: a file knows its inode.
+//! The records form a hash chain. A *position* consists of the journal's length and a hash over all records so far. The leader remembers
+//! the highest position that the worker has reported, and rejects a journal that is behind it. Such a journal was restored or copied, and
+//! may lack attempts that have already run. A copy on the same machine is detected immediately, because the file stores its own inode
+//! number.
 //!
-//! The first error of a write or a sync is the last: nothing is written any more, and the worker takes no more work.
+//! After any write or sync error, nothing more is written, and the worker takes no more work.
 
 mod file;
 mod record;
@@ -29,37 +32,37 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use writer::{Writer, WriterCommand};
 
-/// Makes what was written to a file durable. Tests let it fail.
+/// The function that syncs a file to disk. Tests replace it to inject failures.
 pub(crate) type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
 
-/// How long records without a waiting caller may wait for others to share a sync with.
+/// Maximum time that a journal record stays unsynced if nobody is waiting for it. The delay lets several records share one sync.
 const SYNC_BATCH_DELAY: Duration = Duration::from_secs(1);
 const LOCK_FILE: &str = "journal.lock";
 /// How long to wait for the journal's lock, which a stopping worker may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no journal.
+/// Why the journal could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// The file or its folder cannot be used.
     #[error("the worker's journal {path} cannot be used: {source}; check its owner and the disk", path = path.display())]
     Io {
-        /// Which file.
+        /// Path of the file or folder.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Another process writes to it.
+    /// Another process holds the journal's lock.
     #[error(
         "the worker's journal {path} is in use by another process: two workers cannot share a folder; stop the other one, or give \
          this one a folder of its own",
         path = path.display()
     )]
     InUse {
-        /// Which file is locked.
+        /// Path of the lock file.
         path: PathBuf,
     },
-    /// Bytes in the middle of it are not what was written.
+    /// The journal is corrupt in the middle of the file.
     #[error(
         "the worker's journal {path} is damaged at byte {offset}: {problem}. What ran here can no longer be told: move the file away \
          and start again, and the worker joins as a new one. Runs it had are started elsewhere; those that start at most once are LOST \
@@ -67,11 +70,11 @@ pub enum JournalError {
         path = path.display()
     )]
     Damaged {
-        /// Which file.
+        /// Path of the journal file.
         path: PathBuf,
-        /// Where.
+        /// Byte offset of the damage.
         offset: u64,
-        /// What is wrong.
+        /// Description of the damage.
         problem: String,
     },
 }
@@ -79,7 +82,8 @@ pub enum JournalError {
 /// How the journal is opened.
 pub(crate) struct JournalOptions {
     pub(crate) sync: SyncFn,
-    /// Write at once, in the caller's own thread: for tests whose time stands still while threads run.
+    /// Whether records are written immediately, on the caller's thread. This is for tests with a simulated clock, which does not advance
+    /// while another thread works.
     pub(crate) inline: bool,
 }
 
@@ -89,11 +93,12 @@ impl Default for JournalOptions {
     }
 }
 
-/// The worker's end of the journal.
+/// The handle through which the worker sends records to the journal's writer thread, and receives its events.
 pub(crate) struct Journal {
     writer: Writer,
     events: mpsc::UnboundedReceiver<Event>,
-    /// The journal's id, position and openings, as of the last event.
+    /// The journal's id and position, and the nonces with which the worker has requested sessions. The values are as of the writer's last
+    /// event.
     state: sched_engine::JournalInfo,
     failed: Option<String>,
     /// Keeps other processes from opening the journal.
@@ -101,10 +106,10 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal of a folder, or begins one. `at` becomes the end time of attempts that were lost in the restart.
+    /// Opens the journal in `dir`, or creates it. `at` becomes the end time of attempts that were lost when the worker restarted.
     ///
     /// # Errors
-    /// It is in use, damaged, or cannot be written.
+    /// Fails if the journal is in use by another process, is damaged, or cannot be written.
     pub(crate) fn open(
         dir: &Path,
         options: JournalOptions,
@@ -114,7 +119,7 @@ impl Journal {
         let mut file = JournalFile::open(dir, options.sync)?;
         let recovered = file.book.to_recovered_state(at);
         let io = |source| JournalError::Io { path: dir.to_owned(), source };
-        // This first record also proves that the journal is writable.
+        // Record the nonce for opening the first session. This write also proves that the journal is writable.
         let number = rand::random();
         file.append(vec![Record::Opening { number }]).map_err(io)?;
         let (tx, events) = mpsc::unbounded_channel();
@@ -124,29 +129,29 @@ impl Journal {
         Ok((journal, recovered))
     }
 
-    /// Returns the journal's id, position and openings, which the worker sends to the leader.
+    /// Returns the journal's id, position and session-opening nonces, which the worker sends to the leader.
     pub(crate) fn state(&self) -> &sched_engine::JournalInfo {
         &self.state
     }
 
-    /// Returns why it cannot be written any more.
+    /// Returns the error that made the journal unwritable, if there was such an error.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failed.as_deref()
     }
 
     /// Hands a record to the thread that writes.
     pub(crate) fn write(&self, record: Record) {
-        // An `Opening` is urgent too, because the next Hello must contain its number.
+        // Also sync an `Opening` record without delay, because the worker's next `Hello` to the leader must contain its nonce.
         let is_awaited = record.awaited_record().is_some() || matches!(record, Record::Opening { .. });
         self.write_within(record, if is_awaited { Duration::ZERO } else { SYNC_BATCH_DELAY });
     }
 
-    /// Like [`write`](Self::write), but the record waits for the next sync, or for `max_delay`.
+    /// Like [`write`](Self::write), but lets the record wait up to `max_delay` to share a sync with other records.
     pub(crate) fn write_within(&self, record: Record, max_delay: Duration) {
         self.writer.submit(WriterCommand::Write(record), max_delay);
     }
 
-    /// Records that the leader has accepted the newest opening number, and draws a new number for the next session.
+    /// Records that the leader has opened a session with the newest nonce, and generates a new nonce for the next session.
     pub(crate) fn on_session_opened(&self) {
         let Some(number) = self.state.openings.last().copied() else {
             return;
@@ -155,7 +160,7 @@ impl Journal {
         self.write(Record::Opening { number: rand::random() });
     }
 
-    /// Begins the journal of a new worker in place of this one.
+    /// Replaces the journal with an empty journal that has a new id, so that this worker joins as a new worker.
     pub(crate) fn replace_with_new_journal(&self) {
         self.writer.submit(WriterCommand::Renew, Duration::ZERO);
     }
@@ -184,7 +189,7 @@ impl Journal {
     }
 }
 
-/// Locks the journal of a folder against other processes, until the file is closed everywhere.
+/// Locks the journal in `dir` against other processes. The lock lasts until the returned file and all its duplicates are closed.
 fn lock(dir: &Path) -> Result<File, JournalError> {
     let path = dir.join(LOCK_FILE);
     let io = |source| JournalError::Io { path: path.clone(), source };
@@ -194,7 +199,8 @@ fn lock(dir: &Path) -> Result<File, JournalError> {
         Err(TryLockError::Error(e)) => return Err(io(e)),
         Err(TryLockError::WouldBlock) => {}
     }
-    // A lock has no timeout, so another thread waits for it. If it gets the lock later, it releases it at once.
+    // Wait for the lock on another thread, because `File::lock` has no timeout. If that thread gets the lock after the timeout, it releases
+    // the lock immediately.
     let (tx, rx) = std::sync::mpsc::channel();
     let waiting = file.try_clone().map_err(io)?;
     std::thread::Builder::new()

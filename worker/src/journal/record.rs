@@ -1,11 +1,11 @@
-//! What is written to the journal, and the blocks it is written in.
+//! The journal's file format. Records are written in blocks.
 //!
 //! ```text
 //! file  = block*
 //! block = "SJN2" | length u32 le | !length u32 le | envelope of `Block` (kind, version, body, crc)
 //! ```
 //!
-//! A block is what one sync makes durable, and the next one is written only after that: so at most the last block of a file can be torn.
+//! Each block is synced before the next block is written. So only the last block of a file can be torn (partly written).
 
 use crate::journal::JournalError;
 use sched_core::AttemptToken;
@@ -18,7 +18,7 @@ use std::path::Path;
 
 const MAGIC: [u8; 4] = *b"SJN2";
 const HEADER_BYTES: usize = 12;
-/// About how large a block gets: a result has up to 16 KiB of output.
+/// Target size of a block. For comparison, one result record holds up to 16 KiB of output.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
 /// Upper limit of a block's size. A block exceeds [`BLOCK_BYTES`] by at most one record.
 const BLOCK_BYTES_MAX: usize = 2 * BLOCK_BYTES;
@@ -37,22 +37,22 @@ pub(super) fn estimate_record_bytes(record: &Record) -> usize {
 pub(super) enum Block {
     /// The first block of a file.
     Head(FileHeader),
-    /// Records that a rewrite has copied from the previous file. They do not advance the journal's position.
+    /// Records that compaction has copied from the previous file. They do not advance the journal's position.
     Carried(Vec<Record>),
-    /// New records, with the length and hash of the chain before them.
+    /// New records. `length` and `head` are the length and hash of the journal's hash chain before these records were added.
     Records { length: u64, head: [u8; 16], records: Vec<Record> },
 }
 
-/// The beginning of a file.
+/// The header at the start of a journal file.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct FileHeader {
     pub(super) journal: u128,
-    /// Inode of the file. A copy has another inode, and is detected by that.
+    /// Inode number of the file when it was created. A mismatch shows that the file is a copy.
     pub(super) inode: u64,
-    /// Length of the chain of records when the file was created. `head` is its hash.
+    /// Number of records in the journal's hash chain when this file was created. `head` is the chain's hash at that point.
     pub(super) length: u64,
     pub(super) head: [u8; 16],
-    /// The highest token among the recorded attempts that the journal has dropped.
+    /// The highest attempt token that the journal has dropped. A token is dropped only after the leader has recorded the attempt's end.
     pub(super) forgotten: Option<AttemptToken>,
     /// Number of [`Block::Carried`] blocks that follow the header.
     pub(super) carried: u32,
@@ -62,12 +62,12 @@ impl Block {
     /// Returns the bytes of the block.
     pub(super) fn encode(&self) -> Vec<u8> {
         let envelope = codec::encode(Kind::JournalBlock, self);
-        // A block ends with the first record that fills it, far below 4 GiB.
+        // The length always fits into a `u32`, because a block exceeds its target size by at most one record.
         let length = u32::try_from(envelope.len()).unwrap_or(u32::MAX);
         [&MAGIC[..], &length.to_le_bytes(), &(!length).to_le_bytes(), &envelope].concat()
     }
 
-    /// Reads the block at the beginning of `bytes`, and how long it is.
+    /// Decodes the block at the start of `bytes`. Returns the block and its encoded length.
     fn decode(bytes: &[u8]) -> Result<(Self, usize), String> {
         let header = bytes.get(..HEADER_BYTES).ok_or("is cut short")?;
         let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
@@ -84,7 +84,7 @@ impl Block {
     }
 }
 
-/// Returns the hash over a chain that a record is added to.
+/// Returns the new hash of the record chain after `record` is appended. `head` is the previous hash.
 fn chain_hash(head: [u8; 16], record: &Record) -> [u8; 16] {
     let hash = Sha256::new().chain_update(head).chain_update(codec::encode(Kind::JournalBlock, record));
     let mut short = [0; 16];
@@ -92,7 +92,7 @@ fn chain_hash(head: [u8; 16], record: &Record) -> [u8; 16] {
     short
 }
 
-/// Returns where a chain ends once records are added to it.
+/// Returns the journal's position (record count and hash) after `records` are appended at `position`.
 pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> JournalPosition {
     for record in records {
         position =
@@ -101,24 +101,25 @@ pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> Journa
     position
 }
 
-/// A file as it was read.
+/// The parsed contents of a journal file.
 pub(super) struct Contents {
     pub(super) head: FileHeader,
     pub(super) carried: Vec<Record>,
     pub(super) records: Vec<Record>,
     pub(super) position: JournalPosition,
-    /// Offset after the last valid block. Any bytes behind it are a torn block, which was never acknowledged.
+    /// Offset of the end of the last valid block. Any later bytes belong to a partly written block, which was never acknowledged.
     pub(super) end: u64,
 }
 
-/// Reads a file. A torn last block is left out; any other damage is an error.
+/// Parses a journal file. Ignores a last block that was only partly written. Any other damage is an error.
 pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> {
     let damaged = |offset: usize, problem: &str| JournalError::Damaged {
         path: path.to_owned(),
         offset: offset as u64,
         problem: problem.to_owned(),
     };
-    // The header and the carried blocks were synced before the file got its name, so they cannot be torn.
+    // Treat any error in the header or the `Carried` blocks as damage. They cannot be partly written, because they were synced before the
+    // file was renamed into place.
     let (head, mut at) = match Block::decode(bytes) {
         Ok((Block::Head(head), size)) => (head, size),
         Ok(_) => return Err(damaged(0, "the first block is not the head of a file")),
@@ -159,7 +160,8 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
     Ok(Contents { head, carried, records: all, position, end: at as u64 })
 }
 
-/// Whether invalid bytes can be a torn last block: they are no longer than one block, and contain no valid block.
+/// Whether the undecodable bytes in `rest` could be a partly written last block. This is the case if they are no longer than one block, and
+/// contain no valid block.
 fn is_torn(rest: &[u8]) -> bool {
     if rest.len() > HEADER_BYTES + BLOCK_BYTES_MAX {
         return false;

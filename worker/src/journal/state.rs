@@ -5,19 +5,20 @@ use sched_core::{AttemptToken, Timestamp};
 use sched_engine::{Record, RecoveredState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of recorded attempts whose tokens are kept. Beyond it, the lowest tokens are dropped.
+/// Maximum number of attempt tokens that are remembered after the leader has committed the attempts' ends. Beyond this number, the lowest
+/// tokens are dropped.
 const COMPLETED_TOKENS_MAX: usize = 4096;
 
 /// The attempts that a journal knows. An attempt is *recorded* once the leader has committed its end.
 #[derive(Debug, Default)]
 pub struct JournalState {
-    /// Attempts that are not recorded.
+    /// Attempts whose end the leader has not committed yet, each with its latest journal record.
     pub open: BTreeMap<AttemptToken, Record>,
-    /// Attempts that are recorded.
+    /// Attempts whose end the leader has committed.
     pub settled: BTreeSet<AttemptToken>,
     /// The highest token that was dropped from `settled`.
     pub forgotten: Option<AttemptToken>,
-    /// The random numbers of session openings: the last one that a leader has accepted, and all later ones.
+    /// Nonces of the requests that open a session. The list holds the last nonce that a leader has accepted, and all later nonces.
     pub openings: Vec<u64>,
 }
 
@@ -49,7 +50,7 @@ impl JournalState {
         }
     }
 
-    /// Returns what a worker that starts at `at` must know.
+    /// Returns the state from which the engine resumes after a restart. `at` is the time of the restart.
     pub fn to_recovered_state(&self, at: Timestamp) -> RecoveredState {
         RecoveredState {
             open: self.open.values().cloned().collect(),

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
-/// What the thread is to do.
+/// A command for the writer thread.
 pub(super) enum WriterCommand {
     Write(Record),
     Renew,
@@ -17,9 +17,9 @@ pub(super) enum WriterCommand {
 
 #[derive(Default)]
 struct State {
-    /// Queued commands. Their number is bounded, because each held attempt has only a few records.
+    /// Queued commands. Their number is bounded, because each attempt on this worker produces only a few records.
     orders: Vec<WriterCommand>,
-    /// When the orders are carried out, if there are any.
+    /// Deadline for executing the queued commands. It is `None` if the queue is empty.
     due: Option<Instant>,
     closed: bool,
 }
@@ -106,7 +106,7 @@ impl Drop for Writer {
     }
 }
 
-/// Waits for orders; `None` when there are no more.
+/// Waits until the queued commands are due, and returns them. Returns `None` once the queue is closed and empty.
 fn wait_for_commands(queue: &Queue) -> Option<Vec<WriterCommand>> {
     let mut state = queue.state.lock();
     loop {
@@ -157,7 +157,7 @@ impl FileWriter {
         let Some(file) = &mut self.file else { return };
         match file.replace_with_new_journal() {
             Ok(()) => {
-                // The worker opens its session under this number.
+                // Record the nonce with which the worker will open its next session.
                 self.append(vec![Record::Opening { number: rand::random() }]);
                 if let Some(file) = &self.file {
                     self.notify(Event::Renewed(file.state()));
@@ -167,7 +167,8 @@ impl FileWriter {
         }
     }
 
-    /// What is on disk after a failed write or sync is not known, so nothing is written behind it.
+    /// Closes the file for good, and reports the error. Nothing more may be appended, because the file's contents are unknown after a
+    /// failed write or sync.
     fn fail(&mut self, error: &io::Error) {
         self.file = None;
         tracing::error!(error = %error, "the worker's journal cannot be written: the worker takes no more work");

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The output of ended attempts, by name and by age.
+/// Index of the stored output of ended attempts, ordered by id and by age.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     by_id: BTreeMap<OutputId, IndexEntry>,
@@ -45,13 +45,14 @@ impl Index {
         self.by_id.contains_key(&id)
     }
 
-    /// Returns the newest attempt of a run with output.
+    /// Returns the run's newest attempt that has stored output.
     pub(super) fn newest(&self, run: RunId) -> Option<OutputId> {
         let range = OutputId { run, attempt: 0 }..=OutputId { run, attempt: u32::MAX };
         self.by_id.range(range).next_back().map(|(id, _)| *id)
     }
 
-    /// Removes and returns up to `max` of the oldest entries while a limit is exceeded. The caller deletes their files.
+    /// Removes the oldest entries until all limits are met or `max` entries have been removed. Returns their ids, so that the caller can
+    /// delete the files.
     pub(super) fn remove_entries_over_limits(
         &mut self,
         limits: &OutputLimits,
@@ -114,7 +115,7 @@ fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
     Ok(std::fs::read_dir(dir)?.filter_map(Result::ok).collect())
 }
 
-/// When a file was last written; files whose age is not known are the first to go.
+/// Returns a file's modification time. If that time is unknown, returns the Unix epoch, so that the file is pruned first.
 pub(super) fn modified_at(meta: &Metadata) -> Timestamp {
     let since = meta.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
     Timestamp::from_millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
@@ -124,7 +125,7 @@ fn age(ended: Timestamp, now: Timestamp) -> Duration {
     Duration::from_millis(u64::try_from(now.millis_since(ended)).unwrap_or(0))
 }
 
-/// Reads `<run>.<attempt>.log`.
+/// Parses a file name of the form `<run>.<attempt>.log`.
 fn parse_output_file_name(task: TaskId, name: &str) -> Option<OutputId> {
     let (run, attempt) = name.strip_suffix(".log")?.split_once('.')?;
     Some(OutputId { run: RunId::new(task, run.parse().ok()?), attempt: attempt.parse().ok()? })

@@ -1,7 +1,8 @@
-//! Line numbers and times of an output file, kept beside it, so that a reader can begin anywhere.
+//! Stores line numbers and timestamps for an output file in a separate file of *marks*, so that a reader can start at any offset.
 //!
-//! A mark says how many lines precede an offset, and when the bytes from there to the next mark were written. Most attempts write a little
-//! within one second. Their file gets no marks: it begins with line 1, and its own time is that of all lines.
+//! A mark says how many lines precede an offset, and when the bytes from there to the next mark were written. Most attempts write only a
+//! little output, all within one second. Such an output file needs no marks: it begins with line 1, and its modification time serves as the
+//! time of every line.
 
 use super::create;
 use super::index::modified_at;
@@ -12,13 +13,14 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use tokio::io::AsyncWriteExt;
 
-/// Bytes after which a mark is due. A reader counts the lines from the last mark on.
+/// A new mark is written after this many bytes of output. To find a line number, a reader counts the lines since the preceding mark.
 pub(super) const MARK_DISTANCE_BYTES: u64 = 64 * 1024;
-/// Precision of times.
+/// Precision of the timestamps. Output gets a new mark if this much time has passed since the last mark.
 const MARK_DISTANCE_MS: u64 = 1000;
-/// Maximum number of marks with a time in one file: 1.5 MiB, or a line every second for 18 hours. Later lines have no time.
+/// Maximum number of marks with a timestamp in one file. That many marks take 1.5 MiB, and cover 18 hours at one line per second. Later
+/// lines get no timestamp.
 const TIMED_MARKS_MAX: u32 = 65_536;
-/// Maximum number of times in one chunk, so that they add less than 100 KiB to a message.
+/// Maximum number of timestamps in one output chunk, so that they add less than 100 KiB to a message.
 const CHUNK_TIMES_MAX: usize = 4096;
 const MARK_BYTES: u64 = 24;
 
@@ -43,7 +45,7 @@ impl Mark {
     }
 }
 
-/// Writes the marks of one output file.
+/// Writes the marks of one output file. A mark records the line count and the time at a byte offset.
 #[derive(Default)]
 pub(super) struct MarkWriter {
     path: PathBuf,
@@ -57,7 +59,7 @@ impl MarkWriter {
         Self { path, ..Self::default() }
     }
 
-    /// Writes a mark for the bytes that follow, if one is due.
+    /// Records `mark` if enough bytes or enough time have passed since the previous mark.
     pub(super) async fn write_if_due(&mut self, mut mark: Mark) -> io::Result<()> {
         mark.unix_ms = mark.unix_ms.filter(|_| self.count < TIMED_MARKS_MAX);
         let is_near = |last: Mark| {
@@ -86,10 +88,11 @@ pub(super) fn count_line_ends(bytes: &[u8]) -> u64 {
     memchr::memchr_iter(b'\n', bytes).count() as u64
 }
 
-/// Returns the number of the line at `from`, and the times up to `to`. `output` is the file that begins at `start`.
+/// Returns the line number at offset `from`, and the timestamps for the bytes from `from` to `to`. The file `output` holds the attempt's
+/// output from offset `start` on.
 ///
 /// # Errors
-/// The marks are missing or damaged.
+/// Fails if the marks are missing or damaged.
 pub(super) fn locate(
     marks: &Path,
     output: &File,
@@ -111,7 +114,7 @@ pub(super) fn locate(
     Ok((line, times.collect()))
 }
 
-/// Reads the last mark at or before `from`, and those that follow it before `to`.
+/// Reads the marks that cover the offsets `from..to`, starting with the last mark at or before `from`.
 fn read_range(file: &File, from: u64, to: u64) -> io::Result<Vec<Mark>> {
     let count = file.metadata()?.len() / MARK_BYTES;
     let (mut first, mut above) = (0, count);

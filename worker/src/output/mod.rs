@@ -1,4 +1,5 @@
-//! The output of attempts: bounded files on this worker, a short tail with each result, and reading while it is written.
+//! Stores the output of attempts in size-limited files on this worker. Output can be read while it is being written, and its last part is
+//! also sent with the attempt's result.
 //!
 //! ```text
 //! output/<task>/<run>.<attempt>.log           the first half of what an attempt may keep
@@ -6,8 +7,9 @@
 //! output/<task>/<run>.<attempt>.marks/<start> line numbers and times of each of these files
 //! ```
 //!
-//! An attempt that writes nothing has no file. One that writes too much keeps its beginning and its end: the beginning says what it was
-//! up to, the end says how it went. All files together are bounded by bytes, number and age; the oldest go first.
+//! An attempt that writes nothing has no file. If an attempt writes too much, the middle of its output is dropped. The beginning still
+//! shows what the attempt set out to do, and the end shows the outcome. The stored output is also limited by total size, number of attempts
+//! and age. The oldest output is deleted first.
 //!
 //! Values of secrets are replaced before anything is written or reported.
 
@@ -31,7 +33,7 @@ use sched_core::RunId;
 /// How much output a worker keeps.
 #[derive(Clone, Debug)]
 pub struct OutputLimits {
-    /// Maximum size of one attempt's output, in bytes. Longer output loses its middle.
+    /// Maximum size of one attempt's output, in bytes. If the output is longer, only its beginning and its end are kept.
     pub attempt_bytes_max: u64,
     /// Maximum total size of the output of ended attempts, in bytes.
     pub total_bytes_max: u64,
@@ -53,18 +55,18 @@ impl Default for OutputLimits {
 }
 
 impl OutputLimits {
-    /// Returns the size of an attempt's first file, which is always kept.
+    /// Returns the maximum size of an attempt's first output file, which rotation never deletes.
     fn first_file_bytes(&self) -> u64 {
         (self.attempt_bytes_max / 2).max(1)
     }
 
-    /// Returns the size of each later file. Only the newest two are kept.
+    /// Returns the maximum size of each output file after the first. Only the newest two of these files are kept.
     fn rotated_file_bytes(&self) -> u64 {
         (self.attempt_bytes_max / 4).max(1)
     }
 }
 
-/// Which output: the run and the number of the attempt. Ordered, so that the newest attempt of a run is the last of its range.
+/// Identifies the output of one attempt. Ids sort by run and then by attempt number, so a run's newest attempt comes last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct OutputId {
     pub(crate) run: RunId,
@@ -97,7 +99,7 @@ impl OutputId {
     }
 }
 
-/// Creates a file with its folder. The folder may be pruned between the two steps, so there are two tries.
+/// Creates a file. If its folder is missing, for example because pruning has removed it, creates the folder and tries again.
 async fn create(path: PathBuf) -> std::io::Result<File> {
     match File::create(&path).await {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}

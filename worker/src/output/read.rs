@@ -17,7 +17,7 @@ pub enum ReadError {
     Failed(#[from] io::Error),
 }
 
-/// The files of an attempt, by the offset they begin at, ascending.
+/// Returns an attempt's output files with their start offsets, sorted by offset.
 fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = vec![(0, id.head_path(root))];
     match std::fs::read_dir(id.rotated_files_dir(root)) {
@@ -36,10 +36,10 @@ fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)
     Ok(files)
 }
 
-/// Reads up to `limit` bytes from `offset`, not past `len` (of an attempt under way) and not across a gap. `None` means that nothing
-/// is left from there on.
+/// Reads up to `limit` bytes of output, starting at `offset`. A chunk never spans a gap where output was dropped. For a running attempt,
+/// `len` is the length written so far, and reading stops there. Returns `None` if there is no data at or after `offset`.
 ///
-/// A file that is rotated away meanwhile is skipped.
+/// Skips any file that rotation deletes during the read.
 pub(super) fn read(
     root: &Path,
     id: OutputId,
@@ -63,7 +63,7 @@ pub(super) fn read(
         file.seek(SeekFrom::Start(from - start))?;
         // The allocation is at most `limit`, which the caller keeps small.
         let mut data = Vec::with_capacity(usize::try_from(take).unwrap_or(0));
-        // Output without its marks is still worth reading.
+        // The marks file supplies line numbers and timestamps. If it cannot be read, return the output without them.
         let (line, times) =
             marks::locate(&id.marks_path(root, start), &file, start, from, from + take).unwrap_or_default();
         file.take(take).read_to_end(&mut data)?;
@@ -83,17 +83,18 @@ pub(super) fn read(
     Ok(None)
 }
 
-/// Deletes the files of an attempt, and the task's folder when it was the last in it.
+/// Deletes an attempt's output files. Also deletes the task's output folder if it is then empty.
 pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
     let absent_is_fine = |result: io::Result<()>| match result {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    // Delete the first file last: after a restart, the other files are found only through it.
+    // Keep the attempt's first output file until the rest is deleted, because after a restart the worker needs that file to find the other
+    // files.
     absent_is_fine(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
     absent_is_fine(std::fs::remove_dir_all(id.marks_dir(root)))?;
     absent_is_fine(std::fs::remove_file(id.head_path(root)))?;
-    // This fails, as intended, while the folder has the output of other attempts.
+    // The removal fails if the folder still holds output from other attempts. That is intended.
     let _ = std::fs::remove_dir(id.task_dir(root));
     Ok(())
 }

@@ -30,7 +30,7 @@ const PRUNE_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Dura
 pub struct OutputStore {
     pub(super) root: PathBuf,
     pub(super) limits: OutputLimits,
-    /// Never held across an await.
+    /// This lock is never held across an `await`.
     state: Mutex<State>,
     pub(super) clock: WorkerClock,
     /// Wakes the pruner when output is added or the store is dropped.
@@ -43,16 +43,17 @@ pub struct OutputStore {
 struct State {
     live: BTreeMap<OutputId, watch::Receiver<Progress>>,
     kept: Index,
-    /// Progress senders of detached attempts. They are kept so that readers do not take these attempts for ended.
+    /// Progress senders for attempts that keep running without this process. They are kept open, because readers would treat a closed
+    /// channel as the end of the attempt.
     detached: Vec<watch::Sender<Progress>>,
 }
 
 impl OutputStore {
-    /// Opens the folder, creating it if need be. Must be called within a runtime: existing files are found, and the oldest
-    /// deleted, in the background for as long as the store lives.
+    /// Opens the output folder, and creates it if necessary. Must be called within a tokio runtime, because it spawns a background task.
+    /// That task indexes the existing files, and prunes old output until the store is dropped.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// Fails if the folder cannot be created.
     pub fn open(root: PathBuf, limits: OutputLimits, clock: WorkerClock) -> io::Result<Arc<Self>> {
         std::fs::create_dir_all(&root)?;
         let store = Arc::new(Self {
@@ -63,7 +64,7 @@ impl OutputStore {
             grown: Arc::default(),
             scanned: watch::Sender::new(false),
         });
-        // Ends by itself once the store is dropped.
+        // The pruner task exits by itself once the store is dropped.
         tokio::spawn(run_pruner(Arc::downgrade(&store)));
         Ok(store)
     }
@@ -88,11 +89,11 @@ impl OutputStore {
         }
     }
 
-    /// Reads up to `limit` bytes from `offset` of an attempt (0 means the newest). At the end of what an attempt under way has written,
-    /// waits for more, at most `wait`.
+    /// Reads up to `limit` bytes of an attempt's output, starting at `offset`. An `attempt` of 0 selects the newest attempt. If the attempt
+    /// is running and has no output at `offset` yet, waits up to `wait` for more.
     ///
     /// # Errors
-    /// There is no such output, or the files cannot be read.
+    /// Fails if there is no such output, or if the files cannot be read.
     pub async fn read(
         self: &Arc<Self>,
         run: RunId,
@@ -113,7 +114,7 @@ impl OutputStore {
         let root = self.root.clone();
         let read = spawn_blocking(move || read::read(&root, id, offset, limit, len)).await;
         let found = read.map_err(io::Error::other)??;
-        // The index lists only attempts with output. If there is none, another program has deleted the files.
+        // The index lists only attempts that wrote output. So if a listed attempt has no data, another program has deleted its files.
         if found.is_none() && is_kept && offset == 0 {
             return Err(ReadError::NotFound);
         }
@@ -127,7 +128,7 @@ impl OutputStore {
         })
     }
 
-    /// Finds an attempt's output, and its progress while it is under way.
+    /// Returns the id of an attempt's output. If the attempt is still running, also returns its progress channel.
     fn find(&self, run: RunId, attempt: u32) -> Option<(OutputId, Option<watch::Receiver<Progress>>)> {
         let state = self.state.lock();
         let mut id = OutputId { run, attempt };
@@ -139,7 +140,8 @@ impl OutputStore {
         (live.is_some() || state.kept.contains(id)).then_some((id, live))
     }
 
-    /// Adds the output from before the worker's restart to the index, except for attempts that have been written again since.
+    /// Adds the output files from before the worker's restart to the index. Skips attempts that the store already knows, because their
+    /// entries are newer.
     fn index_existing_output(&self, found: Vec<(OutputId, u64, Timestamp)>) {
         let mut state = self.state.lock();
         for (id, bytes, ended) in found {
@@ -149,7 +151,7 @@ impl OutputStore {
         }
     }
 
-    /// Deletes what is over the limits.
+    /// Deletes the oldest output until the limits on size, count and age are met.
     async fn prune(&self) {
         loop {
             let excess = self.state.lock().kept.remove_entries_over_limits(
@@ -192,10 +194,10 @@ impl Drop for OutputStore {
     }
 }
 
-/// Waits until there is something at `offset`, the attempt has ended, or the time is over.
+/// Waits until output is available at `offset`, the attempt has ended, or `wait` has elapsed.
 async fn wait_for_output(mut live: watch::Receiver<Progress>, offset: u64, wait: Duration) -> Progress {
     let has_news = live.wait_for(|progress| progress.ended || progress.len > offset);
-    // A writer always announces its end. Should one disappear without doing so, that counts as the end too.
+    // Treat a closed channel as the end of the output too, in case a writer is dropped without setting `ended`.
     let is_gone = matches!(timeout(wait, has_news).await, Ok(Err(_)));
     let progress = *live.borrow();
     Progress { ended: progress.ended || is_gone, ..progress }
@@ -222,10 +224,10 @@ async fn run_pruner(weak: Weak<OutputStore>) {
     }
 }
 
-/// How far an attempt under way has come.
+/// How much output a running attempt has written.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
-    /// Bytes that can be read from the files, dropped ones included.
+    /// Total number of bytes written to the files so far, including bytes that rotation has since deleted.
     pub(super) len: u64,
     /// Whether the output is complete.
     pub(super) ended: bool,

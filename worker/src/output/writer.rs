@@ -13,35 +13,37 @@ use tokio::sync::watch;
 
 /// Writes the output of one attempt. Readers see it as it grows.
 ///
-/// Writing never fails: when the disk does, the rest is dropped, with one line that says so, and the tail is still right.
+/// Writing never returns an error. If the disk fails, the writer logs one warning and stores no more output in files. The tail that is sent
+/// with the attempt's result is still correct.
 pub struct OutputWriter {
     id: OutputId,
     store: Arc<OutputStore>,
     progress: watch::Sender<Progress>,
-    /// The open file, and where it ends.
+    /// The current output file, and the offset at which it will be full.
     file: Option<(File, u64)>,
-    /// Bytes written in all.
+    /// Total number of bytes written.
     len: u64,
     /// Bytes that are still on disk.
     kept: u64,
     /// Offset and size of each rotated file that is still on disk.
     rotated_files: VecDeque<(u64, u64)>,
-    /// The marks of the open file.
+    /// Writes the line numbers and timestamps for the current output file.
     marks: MarkWriter,
-    /// Line ends written in all.
+    /// Total number of newlines written.
     lines: u64,
-    /// The bytes come again after a restart of the worker, so their times are unknown.
+    /// Whether earlier output is being written again after a worker restart. Such output gets no timestamps, because the original times are
+    /// unknown.
     is_replaying: bool,
     tail: ReportedOutput,
     failed: bool,
-    /// Replaces secrets.
+    /// Masks secrets in the output.
     mask: Option<SecretRedactor>,
-    /// Whether the next worker continues the output.
+    /// Whether the attempt keeps running without this process, so that the next worker process will continue its output.
     is_detached: bool,
 }
 
 impl OutputWriter {
-    /// Begins the output of an attempt; without a byte there will be no file.
+    /// Creates the writer for an attempt. No file is created until the first byte is written.
     pub fn new(store: &Arc<OutputStore>, run: RunId, attempt: u32) -> Self {
         let id = OutputId { run, attempt };
         let progress = watch::Sender::new(Progress::default());
@@ -87,12 +89,12 @@ impl OutputWriter {
         }
     }
 
-    /// Notes that all earlier output has come again, so that further lines get their times.
+    /// Marks the end of the output that is replayed after a worker restart. Later lines get timestamps again.
     pub(crate) fn end_replay(&mut self) {
         self.is_replaying = false;
     }
 
-    /// Leaves out bytes that are lost, so that later ones keep their offsets.
+    /// Advances the offset past output that was lost, so that later output keeps its original offsets.
     pub(crate) fn skip(&mut self, bytes: u64) {
         if bytes > 0 {
             self.len += bytes;
@@ -100,22 +102,23 @@ impl OutputWriter {
         }
     }
 
-    /// Returns whether nothing was written. With secrets that is unknown, because their mask may hold bytes back.
+    /// Returns whether nothing was written. Always returns `false` if the attempt has secrets, because the masking may still be buffering
+    /// bytes.
     pub(crate) fn is_empty(&self) -> bool {
         self.tail.bytes.is_empty() && self.mask.is_none()
     }
 
-    /// Leaves the output to the next worker. Readers do not see an end.
+    /// Drops the writer without marking the output as ended, because the next worker process will continue it.
     pub(crate) fn detach(mut self) {
         self.is_detached = true;
     }
 
-    /// Reports the start of the output instead of its end, which is more useful for an HTTP response.
+    /// Makes the attempt's result carry the start of the output instead of the end. For an HTTP response, the start is more useful.
     pub fn keep_head_for_report(&mut self) {
         self.tail.start = true;
     }
 
-    /// Appends.
+    /// Masks secrets in `bytes`, and appends the result to the output.
     pub async fn write(&mut self, bytes: &[u8]) {
         match &mut self.mask {
             Some(mask) => {
@@ -126,7 +129,7 @@ impl OutputWriter {
         }
     }
 
-    /// Appends bytes that [`redact`](Self::redact) has returned.
+    /// Appends bytes whose secrets are already masked, for example by [`redact`](Self::redact).
     pub(crate) async fn write_masked(&mut self, bytes: &[u8]) {
         self.tail.push(bytes);
         if self.failed {
@@ -140,7 +143,7 @@ impl OutputWriter {
         self.progress.send_modify(|progress| progress.len = self.len);
     }
 
-    /// Ends the output and returns what is reported of it.
+    /// Ends the output. Returns the excerpt that is sent to the leader with the attempt's result.
     pub async fn finish(mut self) -> Vec<u8> {
         if let Some(mut mask) = self.mask.take() {
             self.write_masked(&mask.finish()).await;
@@ -216,11 +219,11 @@ impl Drop for OutputWriter {
     }
 }
 
-/// The part of the output that travels with the result.
+/// The excerpt of the output that is sent to the leader with the attempt's result.
 #[derive(Default)]
 struct ReportedOutput {
     bytes: VecDeque<u8>,
-    /// Keep the start, not the end.
+    /// Whether to keep the start of the output instead of the end.
     start: bool,
 }
 

@@ -1,4 +1,5 @@
-//! A command that an earlier worker has started. Its attempt file is the only connection to its supervisor.
+//! Adopts a command that was started before the worker restarted. The worker can communicate with that command's supervisor only through
+//! the attempt file.
 
 use super::supervised::BLOCKED_TIMEOUT;
 use super::{NextAction, ProcessEnd, ProcessOutcome, SupervisorManager};
@@ -16,7 +17,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// The lease renewal and the order that the worker writes to the attempt file.
+/// The lease renewal and the stop request that the worker passes to a supervisor through the attempt file.
 #[derive(Clone, Copy, PartialEq, Default)]
 struct SupervisorUpdate {
     contact: Option<Duration>,
@@ -31,8 +32,8 @@ impl SupervisorUpdate {
 }
 
 impl SupervisorManager {
-    /// Copies the output from its beginning, and passes on orders and contact until the supervisor has ended. Returns the end with its time
-    /// since boot.
+    /// Monitors a command that an earlier worker process started, until its supervisor ends. Copies the command's output from the
+    /// beginning, and forwards stop requests and lease renewals. Returns the outcome, and the end time measured since boot.
     pub(crate) async fn adopt(
         &self,
         job: &Job,
@@ -50,14 +51,15 @@ impl SupervisorManager {
             let look = spawn_blocking(move || {
                 // A failed write is repeated at the next poll.
                 let is_written = mail == written || mail.write(&shared).is_ok();
-                // Check the lock before reading the output: if the supervisor has ended, the read then sees all of it.
+                // First check whether the supervisor still locks the file, and only then read the output. If the check finds that the
+                // supervisor has ended, the read is then sure to see the complete output.
                 (is_written, shared.is_supervised(), shared.read_output_chunk(offset))
             });
             let Ok((is_written, is_supervised, part)) = look.await else {
-                // The runtime is ending.
+                // The async runtime is shutting down.
                 return (ProcessEnd::Detached.into(), None);
             };
-            // If the supervisor was killed, kill its process group at once. Later, the group's id may have been reused.
+            // If the supervisor was killed, kill the command's process group immediately, before the system can reuse the group's id.
             let has_just_ended = std::mem::replace(&mut was_supervised, is_supervised) && !is_supervised;
             if has_just_ended
                 && file.process_end().is_none()
@@ -75,7 +77,8 @@ impl SupervisorManager {
                     offset = from + bytes.len() as u64;
                     Duration::ZERO
                 }
-                // A supervisor that is not root may be waiting for a process that it cannot kill.
+                // Give up on a supervisor that is still there long after a kill request. Do this only as root, because an unprivileged
+                // supervisor may rightly be waiting for a process that it cannot kill.
                 _ if is_supervised && since_kill >= BLOCKED_TIMEOUT && geteuid().is_root() => {
                     self.kill_cgroup(self.run_cgroup(job)).await;
                     return (ProcessEnd::SupervisorBlocked.into(), None);

@@ -1,4 +1,5 @@
-//! Cgroups of runs, where there are some that this process may write: version 2 with `cgroup.kill`, or the freezer of version 1.
+//! Manages the cgroups that contain runs, if this process may create cgroups. Supports cgroup v2 with `cgroup.kill`, and the cgroup v1
+//! freezer.
 
 use sched_core::hash;
 use sched_supervisor::{CgroupVersion, RunCgroup};
@@ -7,23 +8,23 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// How the processes of a run are held together.
+/// The mechanism that tracks all processes of a run, so that they can be killed together.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProcessContainment {
-    /// The strongest there is.
+    /// The strongest mechanism that is available.
     Auto,
     /// Cgroups of version 2.
     Cgroup2,
-    /// The freezer cgroup of version 1.
+    /// Cgroups of version 1, with the freezer controller.
     Cgroup1,
-    /// No cgroups: the supervisor alone. The default: making, entering and removing a cgroup takes locks of the whole system, and
-    /// two hundred starts at once, the backlog after a fault, were seen to stand in their queue for half a minute.
+    /// Only the supervisor, without cgroups. This is the default, because cgroup operations take system-wide locks. With 200 simultaneous
+    /// starts, as in the backlog after a fault, runs were seen to wait half a minute for these locks.
     #[default]
     Subreaper,
 }
 
-/// The cgroup below which a worker's runs have theirs.
+/// The worker's cgroup, which is the parent of each run's cgroup.
 #[derive(Debug)]
 pub(super) struct Cgroups {
     version: CgroupVersion,
@@ -31,10 +32,11 @@ pub(super) struct Cgroups {
 }
 
 impl Cgroups {
-    /// Makes the worker's cgroup below the one this process is in. It is named after the worker's folder, so a restart finds it again.
+    /// Creates the worker's cgroup below this process's own cgroup. Its name is derived from the worker's folder, so a restarted worker
+    /// finds it again.
     ///
     /// # Errors
-    /// The requested kind of cgroup is not available.
+    /// Fails if the requested kind of cgroup is not available.
     pub(super) fn create_for_worker(
         containment: ProcessContainment,
         worker_dir: &Path,
@@ -69,12 +71,13 @@ impl Cgroups {
         &self.dir
     }
 
-    /// Returns the cgroup of one run; its supervisor makes it.
+    /// Returns a handle to a run's cgroup. The run's supervisor creates the cgroup itself.
     pub(super) fn run_cgroup(&self, name: &str) -> RunCgroup {
         RunCgroup::new(self.version, self.dir.join(name))
     }
 
-    /// Kills and removes the cgroups of an earlier worker, except those with these names.
+    /// Kills the processes in the run cgroups that an earlier worker process left behind, and removes these cgroups. Skips the cgroups
+    /// listed in `names`.
     pub(super) fn clear_except(&self, names: &[String]) {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         for entry in entries.flatten() {
@@ -90,7 +93,7 @@ impl Cgroups {
 
 impl Drop for Cgroups {
     fn drop(&mut self) {
-        // This fails, as intended, while runs are still in the cgroup.
+        // The removal fails if runs are still in the cgroup. That is intended.
         let _ = fs::remove_dir(&self.dir);
     }
 }
@@ -101,7 +104,7 @@ fn folder_hash(dir: &Path) -> u64 {
     hash::stable_hash(dir.as_os_str().as_bytes())
 }
 
-/// Makes the cgroup and looks whether it has what is needed.
+/// Creates the cgroup. Checks that this process can write the control files that add a process to the cgroup and that kill its processes.
 fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
     let own = own_cgroup_dir(version, &read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?)?;
@@ -111,7 +114,8 @@ fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(failed(&dir, e)),
         _ => {}
     }
-    // Moving a process needs write access to the target cgroup, and in version 2 also to the common ancestor.
+    // Moving a process needs write access to the target cgroup, and with cgroup v2 also to the common ancestor of the source and target
+    // cgroups.
     for file in [dir.join(version.join_file()), dir.join(version.kill_file()), own.join(version.join_file())] {
         File::options().write(true).open(&file).map_err(|e| failed(&file, e))?;
     }
@@ -141,7 +145,8 @@ fn own_cgroup_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Re
     Ok(Path::new(&mounted).join(below.trim_start_matches('/')))
 }
 
-/// Reads `id parent device root mountpoint options … - type source options`.
+/// Parses a line of `/proc/self/mountinfo`: `id parent device root mountpoint options … - type source options`. Returns the root and the
+/// mount point if the line mounts this cgroup version.
 fn parse_mount_line(version: CgroupVersion, line: &str) -> Option<(String, String)> {
     let (front, back) = line.split_once(" - ")?;
     let mut back = back.split(' ');

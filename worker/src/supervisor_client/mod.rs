@@ -1,8 +1,8 @@
-//! The worker's side of supervisors, each of which serves one run at a time: see [`sched_supervisor`] for what they do.
+//! The worker's client for supervisor processes. A supervisor serves one run at a time: see [`sched_supervisor`].
 //!
-//! This module starts supervisors, reuses idle ones, and passes on lease renewals and stop requests. It talks to its own supervisors over a
-//! socket, and to those of an earlier worker through their attempt files. The supervisors enforce the deadlines, so these hold without a
-//! worker.
+//! This module starts supervisors, reuses idle supervisors, and forwards lease renewals and stop requests. It uses a socket to talk to the
+//! supervisors that this process started. It reaches supervisors from before a restart through their attempt files. Supervisors enforce
+//! leases and time limits themselves, so these apply even while no worker is running.
 
 mod adopted;
 mod cgroup;
@@ -42,16 +42,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Time for short runs to end before the worker detaches them. The cluster learns their result at once, also if the worker never returns.
+/// How long a stopping worker waits for short runs to finish, before it leaves the remaining runs to their supervisors. The cluster then
+/// gets the short runs' results immediately, even if the worker is never restarted.
 const DETACH_DELAY: Duration = Duration::from_secs(1);
-/// Concurrent process starts for each core. With two, one can use the core while the other waits for the disk or the kernel.
+/// Maximum number of concurrent process starts per core. The value 2 lets one start use the core while another waits for the disk or the
+/// kernel.
 const CONCURRENT_STARTS_PER_CORE: usize = 2;
-/// Maximum number of idle supervisors. Each costs a process and an open file, and short commands keep fewer than this busy.
+/// Maximum number of idle supervisors that are kept for reuse. Each idle supervisor costs a process and a file descriptor. A stream of
+/// short commands needs fewer supervisors than this.
 const IDLE_MAX: usize = 32;
 /// Timeout for sending a process description that does not fit into the socket's buffer.
 const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why the processes of runs cannot be held as the settings say.
+/// Error that says why the configured process containment, such as a cgroup, cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ContainmentError(String);
@@ -71,13 +74,13 @@ struct Inner {
     lease: watch::Sender<Option<Lease>>,
     departure: watch::Sender<ShutdownStage>,
     start_permits: Arc<Semaphore>,
-    /// Started with the first process, and again when it has died.
+    /// The process that forks new supervisors. It is started for the first command, and restarted if it has died.
     server: Mutex<Option<ForkServer>>,
-    /// Supervisors that wait for another run, the longest idle first. Some may have exited.
+    /// Supervisors that are waiting for another run. The one that has been idle longest comes first. Some may have exited.
     idle: Mutex<VecDeque<Supervisor>>,
 }
 
-/// The worker's end of a supervisor. An idle supervisor exits when this is dropped, or by itself after some seconds.
+/// The worker's connection to a supervisor. An idle supervisor exits when this value is dropped, or by itself after a few seconds.
 #[derive(Clone, Debug)]
 struct Supervisor {
     socket: Arc<UnixStream>,
@@ -85,20 +88,21 @@ struct Supervisor {
     pid: Option<Pid>,
 }
 
-/// Permission to start one process, held until it has started. Without this limit, hundreds of simultaneous starts would slow each other
-/// down until all had missed their start deadline.
+/// Permission to start one process, held until that process has started. The number of permits is limited. Otherwise hundreds of
+/// simultaneous starts would slow each other down until all had missed their start deadline.
 #[derive(Debug)]
 pub(super) struct StartPermit {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Progress of a shutdown in which commands and containers keep running.
+/// The stages of a worker shutdown that leaves commands and containers running.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum ShutdownStage {
     None,
-    /// The worker waits for the runs that cannot survive it, and still renews the leases of commands and containers.
+    /// The worker is waiting for the runs that cannot continue without it, such as HTTP requests. Meanwhile, it still renews the leases of
+    /// commands and containers.
     Announced,
-    /// The worker detaches its commands and containers at this time.
+    /// At this time, the worker detaches from its commands and containers, and leaves them running.
     At(Instant),
 }
 
@@ -110,10 +114,10 @@ pub(crate) enum NextAction {
 }
 
 impl SupervisorManager {
-    /// Uses `program` for supervisors, and keeps what they need in the worker's folder, an absolute path that exists.
+    /// Creates a manager that runs `program` as the supervisor. `dir` is the worker's folder, which must exist and be an absolute path.
     ///
     /// # Errors
-    /// The cgroups that are asked for cannot be used.
+    /// Fails if the requested kind of cgroup cannot be used.
     pub fn new(
         program: PathBuf,
         dir: &Path,
@@ -152,17 +156,17 @@ impl SupervisorManager {
         self.0.start_permits.available_permits() == 0
     }
 
-    /// Tells every supervisor of runs that need contact that there is a newer lease.
+    /// Publishes a renewed lease to the supervisors of at-least-once runs. These runs are stopped if their lease expires.
     pub fn extend_lease(&self, lease: Lease) {
         self.0.lease.send_if_modified(|known| known.replace(lease) != Some(lease));
     }
 
-    /// Returns the lease, now and from now on.
+    /// Returns a channel with the current lease and all later renewals.
     pub(super) fn watch_lease(&self) -> watch::Receiver<Option<Lease>> {
         self.0.lease.subscribe()
     }
 
-    /// Returns the time between asking a run to end and killing it.
+    /// Returns how long a run has to exit after it is asked to stop, before it is killed.
     pub(super) fn grace(&self) -> Duration {
         self.0.grace
     }
@@ -174,12 +178,13 @@ impl SupervisorManager {
         (job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(Lease { since, length })
     }
 
-    /// Notes that the worker stops, and that commands and containers continue without it.
+    /// Records that the worker is shutting down, and that its commands and containers will keep running without it.
     pub(super) fn announce_shutdown(&self) {
         self.0.departure.send_replace(ShutdownStage::Announced);
     }
 
-    /// Detaches all commands and containers soon, if the worker stops and `waits_for_others` says that it has no other runs.
+    /// If the worker is stopping, schedules the time at which it detaches from its commands and containers and leaves them running. Does
+    /// nothing while `waits_for_others` returns `true`, which means that other kinds of runs are still in progress.
     pub(super) fn schedule_detach(&self, waits_for_others: impl FnOnce() -> bool) {
         let is_announced = *self.0.departure.borrow() == ShutdownStage::Announced;
         if is_announced && !waits_for_others() {
@@ -187,12 +192,14 @@ impl SupervisorManager {
         }
     }
 
-    /// Whether an attempt that is told to stop is detached instead.
+    /// Whether to leave the attempt running despite the stop request. This is the case if the request comes from a worker shutdown that
+    /// commands and containers can survive.
     pub(super) fn should_detach(&self, stop: &StopSignal) -> bool {
         stop.cause() == Some(StopCause::Leaving) && *self.0.departure.borrow() != ShutdownStage::None
     }
 
-    /// Waits for what is next for a running attempt. `told` is how urgently it was told to end so far. Cancel-safe.
+    /// Waits until a running attempt has to be terminated, killed or detached. `told` is the urgency of the last stop request that was
+    /// forwarded. Cancel-safe.
     pub(super) async fn next_action(&self, stop: &mut StopSignal, told: &mut StopUrgency) -> NextAction {
         let is_untold = *told == StopUrgency::None;
         let detached = async {
@@ -201,7 +208,7 @@ impl SupervisorManager {
                 let known = *departure.borrow_and_update();
                 match known {
                     ShutdownStage::At(at) => return sleep_until(at).await,
-                    // The sender lives as long as `self`.
+                    // `changed` cannot fail, because the sender lives as long as `self`.
                     _ => drop(departure.changed().await),
                 }
             }
@@ -220,38 +227,40 @@ impl SupervisorManager {
     /// Starts the supervisor of a container, with its locked attempt file.
     pub(super) fn start_container_supervisor(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
         let mut command = Command::from(supervisor_program(&self.0.program, &self.0.dir));
-        // The runtime reaps the process.
+        // The child handle can be dropped, because the tokio runtime reaps the process.
         command.args(spec.encode()).stdin(file).spawn().map(drop)
     }
 
-    /// Kills what is left in the cgroups of an earlier worker, except in those of adopted attempts. Must be called before the first start,
-    /// and before the other attempts are reported as over.
+    /// Kills the processes that an earlier worker process left in its cgroups. Spares the attempts in `adopted`. Must be called before any
+    /// command is started, and before the attempts that were not adopted are reported as ended.
     pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = AttemptToken>) {
         let (inner, adopted): (_, Vec<String>) = (self.0.clone(), adopted.map(format_token).collect());
         let clear = move || inner.cgroups.iter().for_each(|cgroups| cgroups.clear_except(&adopted));
-        // Fails only while the runtime ends.
+        // Ignore the error, because it occurs only while the tokio runtime shuts down.
         let _ = spawn_blocking(clear).await;
     }
 
-    /// Returns the cgroup of a command. Processes that may stay must not be in one, because it is cleared.
+    /// Returns the cgroup for a command. A command with `keep_processes` gets no cgroup, because every process in a run's cgroup is killed
+    /// when the run ends.
     fn run_cgroup(&self, job: &Job) -> Option<RunCgroup> {
         let may_stay = matches!(&job.action, Action::Command(command) if command.keep_processes);
         let cgroups = self.0.cgroups.as_ref().filter(|_| !may_stay)?;
         Some(cgroups.run_cgroup(&format_token(job.token)))
     }
 
-    /// Kills the processes in the cgroup of a supervisor that was killed, even if the caller no longer waits.
+    /// Kills the processes in a run's cgroup, if the run's supervisor can no longer do so. The kill completes even if the caller drops this
+    /// future.
     async fn kill_cgroup(&self, leaf: Option<RunCgroup>) {
         if let Some(leaf) = leaf {
             let _ = spawn_blocking(move || leaf.kill_all()).await;
         }
     }
 
-    /// Starts a process under an idle supervisor or a new one. The repetition of a lost request gets a new one, because what has made one
-    /// idle supervisor useless often concerns all of them.
+    /// Starts a process under an idle supervisor, or under a newly forked supervisor. A retry of a lost request (`is_repeated`) always gets
+    /// a new supervisor, because whatever broke one idle supervisor has often broken them all.
     ///
     /// # Errors
-    /// The request could not be sent. Later failures are [reported](SupervisedProcess::wait_for_exit) by the supervisor.
+    /// Fails if the request cannot be sent. Later failures are [reported](SupervisedProcess::wait_for_exit) by the supervisor.
     pub(super) async fn start(
         &self,
         job: &Job,
@@ -301,10 +310,11 @@ impl SupervisorManager {
         Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, leaf, permit))
     }
 
-    /// Sends SIGCONT to a supervisor and the fork server. If they stayed stopped, the worker would hold runs that it never starts. Call
-    /// this only while the supervisor's socket is open: afterwards its process id may be reused.
+    /// Sends SIGCONT to a supervisor and the fork server, in case a signal has suspended them. Otherwise the worker would accept runs but
+    /// never start them. Call this only while the supervisor's socket is open: afterwards its process id may be reused.
     fn resume_if_stopped(&self, supervisor: &Supervisor) {
-        // The server may not have forked the supervisor yet, or may still have its end of the socket.
+        // Resume the fork server too, because it may not have forked the supervisor yet, or may still hold the supervisor's end of the
+        // socket.
         let server = self.0.server.lock().as_ref().and_then(ForkServer::pid);
         for pid in supervisor.pid.into_iter().chain(server) {
             let _ = kill_process(pid, Signal::CONT);
@@ -321,8 +331,8 @@ impl Inner {
         idle.push_back(supervisor);
     }
 
-    /// Sends a [`send_request`] to the supervisor that was busy last, so that surplus ones stay idle and exit. Drops those that have
-    /// exited.
+    /// Sends a start request with [`send_request`] to the most recently used idle supervisor. This choice lets surplus supervisors stay
+    /// idle until they exit. Discards supervisors that have already exited.
     fn send_to_idle_supervisor(
         &self,
         description: &[u8],
@@ -336,7 +346,8 @@ impl Inner {
         }
     }
 
-    /// Has a supervisor forked. See [`ForkServer::supervise`]. Replaces a server that has died; its supervisors do not need it.
+    /// Asks the fork server for a new supervisor: see [`ForkServer::supervise`]. If the server has died, starts a new server. Existing
+    /// supervisors keep working without the old server.
     fn fork_supervisor(&self, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<(UnixStream, usize)> {
         let mut server = self.server.lock();
         if let Some(running) = &*server {
@@ -363,14 +374,14 @@ async fn write_all(socket: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a request has failed because the fork server or the supervisor ended before or after it was sent.
+/// Whether the error means that the fork server or the supervisor has exited, either before or after the request was sent.
 fn is_connection_lost(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
 /// Everything that is needed to start a process.
 pub(super) struct ProcessLaunch {
-    /// The process itself. [`SupervisorManager::start`] fills in the fields of its supervision.
+    /// Description of the process. [`SupervisorManager::start`] fills in the supervision fields, such as the lease and the time limit.
     pub(super) spec: ProcessSpec,
     /// Standard input. `None` means empty input.
     pub(super) stdin: Option<File>,
@@ -378,7 +389,7 @@ pub(super) struct ProcessLaunch {
     pub(super) output: PipeWriter,
 }
 
-/// Returns the order for an attempt that is told to stop, and notes its urgency in `told`.
+/// Converts a stop request into a command for the supervisor, and stores the request's urgency in `told`.
 pub(crate) fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) -> SupervisorCommand {
     *told = stop.urgency();
     let why = match stop.cause() {
@@ -393,7 +404,7 @@ pub(crate) fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) 
     }
 }
 
-/// Returns the cause for which a supervisor has ended an attempt.
+/// Converts the stop reason that a supervisor reports into the worker's `StopCause`.
 pub(crate) fn cause_from_stop_reason(why: StopReason, job: &Job) -> StopCause {
     match why {
         StopReason::Cancelled => StopCause::Cancelled,

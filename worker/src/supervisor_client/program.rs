@@ -6,12 +6,13 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-/// The fallback: the daemon can act as supervisor too, but forks more slowly. Its path is not used, because an upgrade may replace that
-/// file.
+/// The daemon's own executable, used if there is no separate supervisor program. It can act as a supervisor too, but forks more slowly. The
+/// path goes through `/proc`, because an upgrade may replace the installed file.
 const CURRENT_EXE: &str = "/proc/self/exe";
 
-/// Returns the program of supervisors: the small one, when it lies beside this one, else this one. It is looked for once and held open, so
-/// that an upgrade of the files does not change the program of a daemon that runs.
+/// Returns the path of the supervisor program. This is the dedicated supervisor binary if it is in the same folder as the daemon, and
+/// otherwise the daemon's own executable. The file is opened once and kept open, so that a running daemon keeps the same version after an
+/// upgrade.
 pub fn supervisor_program_path() -> PathBuf {
     static SUPERVISOR_PROGRAM_NEXT_TO_EXE: OnceLock<Option<File>> = OnceLock::new();
     match SUPERVISOR_PROGRAM_NEXT_TO_EXE.get_or_init(open_sibling_program) {

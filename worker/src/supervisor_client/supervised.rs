@@ -14,13 +14,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Limit of unparsed bytes from a supervisor. No valid message is this long.
 const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
-/// Time after an order to kill at which the worker kills the processes itself, and between repetitions. A process can block its supervisor
-/// by holding the lock of their pipe.
+/// If a supervisor has not carried out a kill request within this time, the worker kills the processes itself, and repeats that at the same
+/// interval. This is needed because a process can block its supervisor by holding the kernel's lock on their shared pipe.
 const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
-/// Time after an order to kill at which the worker stops waiting for the supervisor, which a process outside the run can block for ever. A
-/// supervisor that is not blocked reports earlier.
+/// How long the worker waits for a supervisor's report after a kill request. The timeout is needed because a process outside the run can
+/// block the supervisor for ever. A supervisor that is not blocked reports sooner.
 pub(super) const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
-/// How often SIGCONT is sent to the supervisor and the fork server until the process has started, in case something has stopped them.
+/// While a process has not started yet, the worker sends SIGCONT to the supervisor and the fork server at this interval, in case a signal
+/// has suspended them.
 const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a process ended.
@@ -28,21 +29,21 @@ const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum ProcessEnd {
     /// The process exited with this status.
     Exited(ExitStatus),
-    /// It could not be started.
+    /// The process could not be started.
     NotStarted(io::Error),
     /// The supervisor was killed together with the process, so the status is unknown.
     Unknown,
-    /// It continues without this worker.
+    /// The process keeps running without this worker.
     Detached,
-    /// It was to be killed, and its supervisor has not reported within [`BLOCKED_TIMEOUT`].
+    /// The worker asked the supervisor to kill the process, and got no report within [`BLOCKED_TIMEOUT`].
     SupervisorBlocked,
 }
 
-/// What became of a process and of those that it started.
+/// The outcome of a process and its descendants.
 #[derive(Debug)]
 pub(crate) struct ProcessOutcome {
     pub(crate) end: ProcessEnd,
-    /// Why it was ended, unless it has ended by itself.
+    /// Why the process was stopped. It is `None` if the process exited by itself.
     pub(crate) why: Option<StopReason>,
     pub(crate) usage: Option<ResourceUsage>,
 }
@@ -54,7 +55,8 @@ impl From<ProcessEnd> for ProcessOutcome {
 }
 
 impl ProcessOutcome {
-    /// Whether no supervisor has taken the request. Then nothing was started, and the request can be repeated.
+    /// Whether the start request was lost before a supervisor read it. In that case nothing was started, so the request can safely be
+    /// repeated.
     pub(crate) fn is_request_lost(&self) -> bool {
         matches!(&self.end, ProcessEnd::NotStarted(e) if is_connection_lost(e))
     }
@@ -66,28 +68,29 @@ pub(crate) struct SupervisedProcess {
     supervision: SupervisorManager,
     supervisor: Supervisor,
     inbox: Vec<u8>,
-    /// Newer leases; absent for a process that goes on without contact.
+    /// Lease renewals to forward to the supervisor. It is `None` if the process may keep running without contact with the leader.
     renewals: Option<watch::Receiver<Option<Lease>>>,
     leaf: Option<RunCgroup>,
     /// The start permit, held until the process has started or failed to start.
     permit: Option<StartPermit>,
     main: Option<Pid>,
-    /// Orders that are held back until the process has started. Until then only the description is sent, so unread bytes in the socket
-    /// prove that nothing was started.
+    /// Messages for the supervisor that are held back until the process has started. Until then, the socket carries only the process
+    /// description. So if the supervisor dies and leaves bytes unread, it cannot have started the process.
     orders: String,
     end: Option<ProcessEnd>,
     why: Option<StopReason>,
     usage: Option<ResourceUsage>,
-    /// When and why the worker kills the processes, if the supervisor was told to.
+    /// Set after the supervisor was asked to kill the processes. Holds the time at which the worker will kill them itself, and the stop
+    /// reason.
     direct_kill: Option<(Instant, StopReason)>,
-    /// Number of such kills that have reached all processes.
+    /// Number of times that the worker itself has sent a kill signal that reached all of the run's processes.
     direct_kills: u32,
-    /// The supervisor has ended, or is idle and may have another run.
+    /// Whether the supervisor is done with this run. It has either exited, or become idle and may now serve another run.
     closed: bool,
 }
 
 impl SupervisedProcess {
-    /// Returns a process whose supervisor reads the description from its socket, or will.
+    /// Creates the handle, after the process description was sent to `supervisor`. The supervisor may not have read the description yet.
     pub(super) fn new(
         supervision: SupervisorManager,
         supervisor: Supervisor,
@@ -113,14 +116,16 @@ impl SupervisedProcess {
         }
     }
 
-    /// Waits until the process and those that must not outlive it have ended, or it could not be started. Cancel-safe.
+    /// Waits until the process has ended, along with any descendants that must not outlive it. Also returns if the process could not be
+    /// started. Cancel-safe.
     pub(crate) async fn wait_for_exit(&mut self) {
         while self.end.is_none() && !self.closed {
             self.handle_next_event().await;
         }
     }
 
-    /// Waits until the process can be left to its supervisor. Returns `false` if it has ended instead.
+    /// Waits until the process has started, so that the worker can leave it to the supervisor. Returns `false` if the process has already
+    /// ended.
     pub(crate) async fn detach(&mut self) -> bool {
         while self.end.is_none() && !self.closed && self.main.is_none() {
             self.handle_next_event().await;
@@ -142,7 +147,7 @@ impl SupervisedProcess {
         };
         tokio::select! {
             since = renewed => self.send(&format!("contact {}", since.as_millis())),
-            // If the socket has failed, the read reports it.
+            // Ignore a socket error here, because `read_supervisor_messages` detects it.
             _ = self.supervisor.socket.readable() => self.read_supervisor_messages(),
             () = sleep(SIGCONT_INTERVAL), if !has_started => self.supervision.resume_if_stopped(&self.supervisor),
             () = sleep_until(self.direct_kill.map_or_else(Instant::now, |(at, _)| at)), if self.direct_kill.is_some() => self.kill_directly(),
@@ -153,7 +158,8 @@ impl SupervisedProcess {
         let killed = self.supervisor.pid.map(|pid| kill_processes_of(pid, self.leaf.clone()));
         tracing::warn!(process = ?self.main, ?killed, "processes of a run do not die; killing them again");
         if let Some((at, why)) = &mut self.direct_kill {
-            // A blocked supervisor has read no order, and would report an end without a reason.
+            // Remember the stop reason here. A blocked supervisor has not read the kill request, so it would report the end without a
+            // reason.
             *at = Instant::now() + DIRECT_KILL_INTERVAL;
             self.why = Some(*why);
         }
@@ -163,27 +169,28 @@ impl SupervisedProcess {
         }
     }
 
-    /// Gives an order.
+    /// Sends a command, such as terminate or kill, to the supervisor.
     pub(crate) fn give_order(&mut self, order: SupervisorCommand) {
         self.send(&format!("order {}", order.code()));
         self.direct_kill = match order {
             SupervisorCommand::Kill(why) => Some((Instant::now() + DIRECT_KILL_INTERVAL, why)),
             _ => None,
         };
-        // A stopped supervisor cannot read the order, so wake it.
+        // Send SIGCONT, because a supervisor that a signal has suspended cannot read the command.
         if !self.closed {
             self.supervision.resume_if_stopped(&self.supervisor);
         }
     }
 
-    /// Lets the next command start, although this one has not.
+    /// Releases the start permit early, so that the next command can start while this command is still starting.
     pub(crate) fn release_start_permit(&mut self) {
         self.permit = None;
     }
 
-    /// Sends a line, once the process has started: before that, its supervisor reads none.
+    /// Sends a line to the supervisor. If the process has not started yet, queues the line, because the supervisor reads no messages before
+    /// the start.
     fn send(&mut self, what: &str) {
-        // The supervisor may serve another run by now, which must not get this order.
+        // Send nothing once the supervisor is done with this run, because it may already serve another run.
         if self.closed {
             return;
         }
@@ -194,15 +201,17 @@ impl SupervisedProcess {
         }
     }
 
-    /// Sends the orders. A supervisor that does not read has ended, or will kill by itself.
+    /// Sends the queued messages to the supervisor. Ignores errors: a supervisor that does not read them has either exited, or will kill
+    /// the process on its own.
     fn send_orders(&mut self) {
-        // Not with `try_write`: it writes nothing before the runtime has looked at the socket, and orders can come right after the start.
+        // Use the system call directly. Tokio's `try_write` writes nothing until the runtime has polled the socket, which may not have
+        // happened right after the start.
         let _ = send(&*self.supervisor.socket, self.orders.as_bytes(), SendFlags::NOSIGNAL);
         self.orders.clear();
     }
 
     fn read_supervisor_messages(&mut self) {
-        // The supervisor may serve another run by now, whose messages must not be read here.
+        // Read nothing once the supervisor is done with this run, because further messages may belong to another run.
         if self.closed {
             return;
         }
@@ -213,7 +222,8 @@ impl SupervisedProcess {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {}
             Err(e) => {
                 self.closed = true;
-                // A reset means that the supervisor left bytes unread. Before the start, these are the description, so nothing was started.
+                // A connection reset means that the supervisor exited with unread bytes. Before the start, these bytes can only be the
+                // process description, so the supervisor cannot have started anything.
                 if e.kind() == ErrorKind::ConnectionReset && self.main.is_none() && self.end.is_none() {
                     self.end = Some(ProcessEnd::NotStarted(e));
                 }
@@ -262,10 +272,10 @@ impl SupervisedProcess {
         }
     }
 
-    /// Returns the end, after [`wait_for_exit`](Self::wait_for_exit).
+    /// Returns the outcome of the process. Call this after [`wait_for_exit`](Self::wait_for_exit).
     pub(crate) async fn collect_outcome(mut self) -> ProcessOutcome {
         if self.end.is_none() {
-            // The main process dies with its supervisor, but its descendants may have survived.
+            // The supervisor died without a report. The main process died with it, but descendants may have survived, so kill them.
             tracing::warn!(process = ?self.main, "the supervisor of a process was killed; killing what it held");
             if let Some(main) = self.main {
                 let _ = kill_process_group(main, Signal::KILL);

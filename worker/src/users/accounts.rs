@@ -1,4 +1,5 @@
-//! The users of this machine, as far as a process needs to know its own: from files or a directory service, as the system is set up.
+//! Looks up the accounts that commands run as. The data comes from local files or a directory service, depending on the system's
+//! configuration.
 
 use nix::unistd::{self, Gid, Uid, getgrouplist};
 use parking_lot::Mutex;
@@ -12,22 +13,22 @@ use std::time::Duration;
 /// Home folder of users without an account.
 const HOME_DEFAULT: &str = "/";
 
-/// Time until a user is looked up again. Changes of its groups have no effect before.
+/// How long a user stays in the cache. Changes to the user's groups take effect only after the entry expires.
 const USER_CACHE_TTL: Duration = Duration::from_secs(10);
-/// Users that are remembered. Their names come from tasks, so there could be any number.
+/// Maximum number of cached users. The limit is needed because tasks can name any number of users.
 const CACHED_USERS_MAX: usize = 64;
 
-/// Users that were needed lately. Each lookup reads several files, or asks a directory service.
+/// Cache of recently looked-up users. Without it, each lookup would read several files or query a directory service.
 #[derive(Debug, Default)]
 pub(crate) struct UserCache(Mutex<BTreeMap<String, (Duration, User)>>);
 
 impl UserCache {
-    /// Returns the user that is remembered under a name, or looks it up.
+    /// Returns the cached user for `name`. If there is no valid entry, calls `look_up` and caches the result.
     pub(crate) fn find(&self, name: &str, look_up: impl FnOnce(&str) -> Result<User, String>) -> Result<User, String> {
         self.find_with(name, time_since_boot(), look_up)
     }
 
-    /// Whether [`find`](Self::find) needs no lookup.
+    /// Whether `name` is cached, so that [`find`](Self::find) needs no lookup.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.0.lock().get(name).is_some_and(|(until, _)| time_since_boot() < *until)
     }
@@ -64,7 +65,7 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// Returns a user that is only a number, with a group of the same number.
+    /// Returns a user that has no account. Both its user id and its group id are `id`.
     pub(crate) fn without_account(name: String, id: u32) -> Self {
         Self {
             name,
@@ -75,15 +76,15 @@ impl User {
     }
 }
 
-/// Looks a user up by name or number; a number need not have an account. May ask a directory service, and wait for it.
+/// Looks up a user by name or numeric id. A numeric id does not need an account. May block while it queries a directory service.
 ///
 /// # Errors
-/// The user does not exist, or cannot be looked up.
+/// Fails if the user does not exist, or if the lookup fails.
 pub(crate) fn find(name: &str) -> Result<User, String> {
     if let Some(user) = find_by_name(name)? {
         return Ok(user);
     }
-    // The highest number stands for no user in system calls.
+    // Reject `u32::MAX`, because system calls treat that id as "no user".
     let Some(uid) = name.parse::<u32>().ok().filter(|uid| *uid != u32::MAX) else {
         return Err(format!("there is no user {name:?} on this worker"));
     };
@@ -110,7 +111,7 @@ fn lookup_error(name: &str, error: nix::Error) -> String {
     format!("user {name:?} cannot be looked up on this worker: {error}")
 }
 
-/// Returns the name of the user that this process runs as, or its number.
+/// Returns the name of the user that this process runs as. If the user has no account, returns the numeric id.
 pub(crate) fn current_user_name() -> String {
     let uid = Uid::effective();
     let known = unistd::User::from_uid(uid).ok().flatten();

@@ -13,36 +13,39 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-/// Ids for namespaces without an account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems") gives
-/// them out, and containers with a user namespace have them.
+/// User ids for namespaces that have no account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems")
+/// allocates this range, and it is also available in containers with a user namespace.
 pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
-/// Ids for further namespaces, which the same document lists as unused. An id is never given out twice, because its files may be anywhere.
+/// More user ids for namespaces, used when `RESERVED_IDS` is exhausted. systemd's documentation lists this range as unused too. An id is
+/// never reused, because files that it owns may remain anywhere.
 pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;
-/// Longest name of a namespace that is used for its folder.
+/// Maximum length of a namespace name that is used directly as a folder name. Longer names are hashed.
 const PLAIN_NAME_BYTES_MAX: usize = 100;
-/// The right of all users to pass through a folder.
+/// The mode bits that let all users traverse a folder: execute for group and others.
 const PASS_BITS: u32 = 0o011;
-/// Mounts that are detached from one folder at a time: the default of `mount_max` in fuse.conf.
+/// Maximum number of stacked mounts to detach from one folder in one call. It equals the default `mount_max` in fuse.conf.
 const STACKED_MOUNTS_MAX: usize = 1000;
 
-/// The folders of a worker.
+/// The working directories for a worker's commands, one per namespace.
 #[derive(Debug)]
 pub(crate) struct WorkFolders {
     /// Folder of the default namespace.
     default: PathBuf,
-    /// Contains the folders of all others. They are not below the first one, whose owner could move them.
+    /// Parent of the work folders of all other namespaces. It lies outside `default`, because the owner of `default` could otherwise move
+    /// the other namespaces' folders.
     others: PathBuf,
-    /// Held while an id is chosen.
+    /// Lock that is held while a user id is chosen for a namespace.
     reserving: Mutex<()>,
 }
 
 impl WorkFolders {
-    /// Returns the folders of a worker, and creates that of the default namespace.
+    /// Sets up the work folders in `dir`, and creates the default namespace's folder.
     pub(crate) fn create(dir: &Path) -> io::Result<Self> {
         let default = dir.join("work");
         let others = dir.join("namespaces");
         create_private_dir(&others)?;
-        // A mount can hide the folder. The next command removes it.
+        // Ignore `AlreadyExists`, which occurs if a leftover mount hides the folder. The worker detaches that mount when it starts the next
+        // command.
         if let Err(e) = create_private_dir(&default)
             && e.kind() != io::ErrorKind::AlreadyExists
         {
@@ -51,8 +54,8 @@ impl WorkFolders {
         Ok(Self { default, others, reserving: Mutex::default() })
     }
 
-    /// Lets other users pass through the folders from `top` down to the work folders. They can list none of them, and all else in them is
-    /// private. Returns a folder above `top` that is still closed, if there is one.
+    /// Lets all users traverse the folders from `top` down to the work folders. Users still cannot list these folders, and the other
+    /// contents stay private. If a folder above `top` still blocks the path, returns that folder.
     pub(crate) fn open_path(&self, top: &Path) -> io::Result<Option<PathBuf>> {
         for folder in self.others.ancestors() {
             let mode = fs::metadata(folder)?.mode();
@@ -66,8 +69,9 @@ impl WorkFolders {
         Ok(None)
     }
 
-    /// Returns the reserved id of a namespace. The owner of its folder is the record of it, so the id stays the same after a restart. A new
-    /// one follows from the name where possible, so that it is the same on all workers.
+    /// Returns the user id that is reserved for a namespace, and reserves an id if necessary. The id is stored as the owner of the
+    /// namespace's folder, so it survives restarts. A new id is derived from a hash of the name if possible, so that all workers choose the
+    /// same id.
     pub(super) fn reserve_id(&self, namespace: &str, is_unused: impl Fn(u32) -> bool) -> io::Result<u32> {
         let _reserving = self.reserving.lock();
         let path = self.get_or_create(namespace, None)?;
@@ -89,7 +93,7 @@ impl WorkFolders {
         chown(&path, Some(id), Some(id)).map(|()| id)
     }
 
-    /// Returns folders of which only that of the default namespace is used.
+    /// Creates an instance for tests that use only the default namespace's folder.
     #[cfg(test)]
     pub(crate) fn with_default_dir(default: &Path) -> Self {
         Self { default: default.to_owned(), others: default.join("namespaces"), reserving: Mutex::default() }
@@ -100,13 +104,13 @@ impl WorkFolders {
         &self.default
     }
 
-    /// Returns the folder of a namespace, which need not exist.
+    /// Returns the path of a namespace's folder. The folder may not exist.
     pub(crate) fn path(&self, namespace: &str) -> PathBuf {
         if namespace == DEFAULT_NAMESPACE { self.default.clone() } else { self.others.join(folder_name(namespace)) }
     }
 
-    /// Returns the folder of a namespace and creates it if it is missing. It belongs to `owner`, or else to the
-    /// worker's user.
+    /// Returns a namespace's folder, and creates it if necessary. The folder belongs to `owner`, or to the worker's user if `owner` is
+    /// `None`.
     pub(crate) fn get_or_create(&self, namespace: &str, owner: Option<&Credentials>) -> io::Result<PathBuf> {
         let path = self.path(namespace);
         let meta = match uncover(&path) {
@@ -116,7 +120,8 @@ impl WorkFolders {
         if let Some(owner) = owner
             && meta.uid() != owner.uid
         {
-            // The namespace has got an account. An empty folder keeps its former id from being given out again.
+            // The namespace now has its own account, and no longer uses the user id that was reserved for it. Create an empty folder owned
+            // by the old id, so that no other namespace gets that id.
             if is_reserved_id(meta.uid()) {
                 let record = self.others.join(format!("~former-{}", meta.uid()));
                 create_private_dir(&record).and_then(|()| chown(&record, Some(meta.uid()), None))?;
@@ -127,13 +132,14 @@ impl WorkFolders {
     }
 }
 
-/// Whether an id is one of those for namespaces without an account.
+/// Whether the user id `id` is in a range reserved for namespaces that have no user account on this machine.
 pub(super) fn is_reserved_id(id: u32) -> bool {
     RESERVED_IDS.contains(&id) || FURTHER_IDS.contains(&id)
 }
 
-/// Returns the metadata of a work folder, after detaching the mounts that hide it from root. With FUSE, its owner can leave such a mount,
-/// and no other namespace could get an id while the id of this one is unknown.
+/// Returns a work folder's metadata, after detaching any mounts that hide the folder from root. A namespace's user can leave such a mount
+/// with FUSE. The mount would hide the folder's owner. The worker could then not tell which user ids are taken, and could not give an id to
+/// any other namespace.
 fn uncover(folder: &Path) -> io::Result<fs::Metadata> {
     let is_hidden = |e: &io::Error| matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected);
     for _ in 0..STACKED_MOUNTS_MAX {
@@ -151,7 +157,8 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Returns the name of a namespace's folder. Names of namespaces can contain slashes and other characters without a place in a path.
+/// Returns the name of a namespace's folder. If the namespace's name is not safe in a path, for example because it contains a slash,
+/// returns a hash of the name.
 fn folder_name(namespace: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if namespace.len() <= PLAIN_NAME_BYTES_MAX && !namespace.starts_with('.') && namespace.bytes().all(is_plain) {

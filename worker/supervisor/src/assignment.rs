@@ -1,7 +1,6 @@
 //! Strings of the form `name=value`, in which a supervisor gets its settings and the environment of a process.
 //!
-//! A value is a string of the operating system, because paths and variables need not be UTF-8. Nothing is escaped: the first `=` ends the
-//! name.
+//! A value is an `OsStr`, because paths and variables need not be UTF-8. Nothing is escaped: the first `=` ends the name.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;

@@ -1,5 +1,5 @@
-//! The attempt file: everything that a worker needs to continue an attempt after its own restart, and its only channel to a supervisor that
-//! an earlier worker has started.
+//! The attempt file holds everything that a restarted worker needs to continue an attempt. It is also the worker's only way to communicate
+//! with a supervisor that was started before the restart.
 //!
 //! ```text
 //! 0        "sched-attempt-1\n"
@@ -8,11 +8,12 @@
 //! 16 MiB   the beginning of the output, then a ring with its end
 //! ```
 //!
-//! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker recognizes it without a process id, and a
-//! restart of the machine needs no special case. The complement in a cell exposes a read that meets a write.
+//! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker can detect a live supervisor without knowing
+//! its process id, and a restart of the machine needs no special case. Each cell (header field) also stores the complement of its value, so
+//! that a reader can detect a concurrent write.
 //!
-//! **This layout is a released format.** A new worker adopts the supervisors of the release before it. A new cell needs no new version,
-//! because an unset cell reads as absent.
+//! **This layout is a released format.** After an upgrade, the worker adopts supervisors from the previous release. A new cell needs no new
+//! version, because an unset cell reads as absent.
 
 use crate::order::{StopReason, SupervisorCommand};
 use rustix::process::Pid;
@@ -24,20 +25,23 @@ use std::time::Duration;
 
 const MAGIC: &[u8; HEADER_FIELD_BYTES] = b"sched-attempt-1\n";
 const HEADER_FIELD_BYTES: usize = 16;
-/// All cells are in the first sector, which a power failure cannot tear.
+/// Offset of the attempt's record. The header fields before it all fit into the first disk sector, so a power failure cannot leave them
+/// partly written.
 const RECORD_OFFSET: usize = 256;
-/// Leaves room for the largest record. The gap takes no disk space.
+/// Offset at which the output begins. It leaves room for the largest record. The gap takes no disk space, because the file is sparse.
 const OUTPUT_OFFSET: u64 = 16 * 1024 * 1024;
-/// Beginning of the output that is kept: as much as a worker keeps.
+/// Number of bytes that are kept from the start of the output. The worker's output store keeps the same amount.
 const OUTPUT_HEAD_BYTES: u64 = 8 * 1024 * 1024;
 /// Largest single write or read of output.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
-/// Size of the ring buffer for the end of the output: as much as a worker keeps, plus the chunk that is being overwritten.
+/// Size of the ring buffer for the end of the output. It equals the amount that the worker's output store keeps, plus one chunk that may be
+/// in the middle of being overwritten.
 const OUTPUT_RING_BUFFER_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
-/// How often a header field is read again if a concurrent write has torn it. After that, it counts as absent.
+/// Maximum number of tries to read a header field while concurrent writes make it inconsistent. If all tries fail, the field counts as
+/// absent.
 const HEADER_FIELD_READ_TRIES_MAX: usize = 8;
 
-/// Positions of the cells. The worker writes `Contact` and `Order`; the supervisor writes those after them.
+/// Positions of the header fields. The worker writes `Contact` and `Order`. The supervisor writes `Output` and all fields after it.
 #[derive(Clone, Copy)]
 enum HeaderField {
     /// Length and checksum of the record.
@@ -51,7 +55,7 @@ enum HeaderField {
     Why = 6,
     EndedAt = 7,
     End = 8,
-    /// Id of the process, its group and its session.
+    /// The command's process id, which is also its process group id and session id.
     Process = 9,
     CpuMs = 10,
     MemoryPeakBytes = 11,
@@ -60,13 +64,13 @@ enum HeaderField {
 /// How a process has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProcessEnd {
-    /// With this status, as `wait` returns it.
+    /// The process exited with this raw `wait` status.
     Exited(i32),
-    /// It was not started, because of this error of the system.
+    /// The process could not be started. The value is the `errno`.
     NotStarted(i32),
 }
 
-/// The file through which a worker continues an attempt that an earlier one has started. All calls block.
+/// The file through which a restarted worker continues an attempt that began before the restart. All methods do blocking I/O.
 #[derive(Debug)]
 pub struct AttemptFile(File);
 
@@ -89,10 +93,10 @@ impl AsFd for AttemptFile {
 }
 
 impl AttemptFile {
-    /// Writes the record of a new attempt, and clears all cells.
+    /// Writes the record of a new attempt, and clears the other header fields.
     ///
     /// # Errors
-    /// The record is too long, or the disk refuses it.
+    /// Fails if the record is too long, or cannot be written.
     pub fn initialize_with_record(&self, record: &[u8]) -> io::Result<()> {
         if (RECORD_OFFSET + record.len()) as u64 > OUTPUT_OFFSET {
             return Err(ErrorKind::FileTooLarge.into());
@@ -104,10 +108,10 @@ impl AttemptFile {
         self.0.write_all_at(&bytes, 0)
     }
 
-    /// Returns the record, or `None` if the file is incomplete or has another version.
+    /// Returns the record that identifies the attempt, or `None` if the file is incomplete or has a different format version.
     ///
     /// # Errors
-    /// The disk cannot be read.
+    /// Fails if the file cannot be read.
     pub fn record(&self) -> io::Result<Option<Vec<u8>>> {
         let mut magic = [0; HEADER_FIELD_BYTES];
         if self.0.read_at(&mut magic, 0)? < HEADER_FIELD_BYTES || magic != *MAGIC {
@@ -127,12 +131,13 @@ impl AttemptFile {
     /// Waits until the contents are on disk.
     ///
     /// # Errors
-    /// The disk refuses them.
+    /// Fails if the file cannot be synced.
     pub fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
     }
 
-    /// Whether a supervisor holds the lock, through another opening of the file. An error counts as yes, because the attempt may still run.
+    /// Whether a supervisor holds the file's lock through a separately opened handle. Returns `true` on an error, because the attempt may
+    /// still be running.
     pub fn is_supervised(&self) -> bool {
         match self.0.try_lock() {
             Ok(()) => self.0.unlock().is_err(),
@@ -140,7 +145,7 @@ impl AttemptFile {
         }
     }
 
-    /// Whether the file was deleted. Then no worker will continue the attempt.
+    /// Whether the attempt file was deleted. If so, no worker will continue the attempt.
     pub(crate) fn is_deleted(&self) -> bool {
         self.0.metadata().is_ok_and(|meta| meta.nlink() == 0)
     }
@@ -148,7 +153,7 @@ impl AttemptFile {
     /// Renews the lease: `since` is the worker's last contact with the leader, as time since boot.
     ///
     /// # Errors
-    /// The disk refuses the write.
+    /// Fails if the file cannot be written.
     pub fn set_last_leader_contact(&self, since: Duration) -> io::Result<()> {
         self.write_header_field(HeaderField::Contact, millis(since))
     }
@@ -157,10 +162,10 @@ impl AttemptFile {
         self.read_header_field(HeaderField::Contact).map(Duration::from_millis)
     }
 
-    /// Gives the supervisor an order, in place of the one before.
+    /// Stores a command for the supervisor, which replaces any previous command.
     ///
     /// # Errors
-    /// The disk refuses the write.
+    /// Fails if the file cannot be written.
     pub fn set_order(&self, order: SupervisorCommand) -> io::Result<()> {
         self.write_header_field(HeaderField::Order, order.code())
     }
@@ -169,10 +174,11 @@ impl AttemptFile {
         SupervisorCommand::from_code(self.read_header_field(HeaderField::Order)?)
     }
 
-    /// Notes why the attempt is ended, before that happens. The worker does so only for a container that it stops itself.
+    /// Records why the attempt is about to be stopped. Usually the supervisor calls this. The worker calls it only when it stops a
+    /// container itself.
     ///
     /// # Errors
-    /// The disk refuses the write.
+    /// Fails if the file cannot be written.
     pub fn set_stop_reason(&self, why: StopReason) -> io::Result<()> {
         self.write_header_field(HeaderField::Why, why as u64)
     }
@@ -186,7 +192,8 @@ impl AttemptFile {
         self.write_header_field(HeaderField::Process, process.as_raw_pid().cast_unsigned().into())
     }
 
-    /// Returns the id of the process, which leads a group. It is valid only while the file is supervised, and a moment longer.
+    /// Returns the command's process id, which is also its process group id. Use it only while a supervisor holds the file's lock or
+    /// immediately afterwards, because the system may later reuse the id.
     pub fn process_id(&self) -> Option<Pid> {
         Pid::from_raw(self.read_header_field(HeaderField::Process)?.try_into().ok()?)
     }
@@ -201,7 +208,7 @@ impl AttemptFile {
         self.read_header_field(HeaderField::CpuMs).zip(self.read_header_field(HeaderField::MemoryPeakBytes))
     }
 
-    /// Records the end, at a time since boot.
+    /// Records how and when the process ended. `at` is the time since boot.
     pub(crate) fn set_process_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
         let end = match end {
             ProcessEnd::Exited(status) => u64::from(status.cast_unsigned()),
@@ -211,7 +218,7 @@ impl AttemptFile {
         self.0.write_all_at(cells.as_flattened(), header_field_offset(HeaderField::EndedAt))
     }
 
-    /// Returns how the process has ended, and when, as time since boot.
+    /// Returns how and when the process ended. The time is measured since boot.
     pub fn process_end(&self) -> Option<(ProcessEnd, Duration)> {
         let cell = self.read_header_field(HeaderField::End)?;
         let number = (cell as u32).cast_signed();
@@ -222,11 +229,11 @@ impl AttemptFile {
         Some((end, Duration::from_millis(self.read_header_field(HeaderField::EndedAt)?)))
     }
 
-    /// Returns the next part of the output with its offset, or `None` if there is no more yet. The offset is later than `from` if the bytes
-    /// between were overwritten.
+    /// Returns the output chunk at `from` with its offset, or `None` if there is no more output yet. If the ring buffer has already
+    /// overwritten the bytes at `from`, the chunk starts at a later offset.
     ///
     /// # Errors
-    /// The disk cannot be read.
+    /// Fails if the file cannot be read.
     pub fn read_output_chunk(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let first_kept = |from: u64, length: u64| {
             if from < OUTPUT_HEAD_BYTES {
@@ -247,12 +254,13 @@ impl AttemptFile {
             if self.read_header_field(HeaderField::Output).is_some_and(|length| first_kept(from, length) == from) {
                 return Ok(Some((from, part)));
             }
-            // The supervisor has overtaken this read. The margin keeps it from doing so again.
+            // The supervisor overwrote this part of the ring buffer during the read. Skip ahead by one chunk, so that the next read stays
+            // clear of the writes.
             from += u64::from(from >= OUTPUT_HEAD_BYTES) * CHUNK_BYTES as u64;
         }
     }
 
-    /// Returns how many bytes of output the disk has refused.
+    /// Returns how many bytes of output were lost because they could not be written to disk.
     pub fn dropped_bytes(&self) -> u64 {
         self.read_header_field(HeaderField::Dropped).unwrap_or(0)
     }
@@ -283,13 +291,14 @@ pub(crate) struct Appender {
 }
 
 impl Appender {
-    /// Appends bytes. Those that the disk refuses are counted.
+    /// Appends output to the file. Bytes that cannot be written are dropped and counted.
     pub(crate) fn append(&mut self, file: &AttemptFile, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let (at, room) = locate_output(self.length);
             let (part, rest) = bytes.split_at(bytes.len().min(room as usize));
             bytes = rest;
-            // Both header fields are in an allocated block, so they can be written even on a full disk.
+            // The header fields `Output` and `Dropped` lie in a disk block that is already allocated, so they can be written even if the
+            // disk is full.
             let _ = if file.0.write_all_at(part, at).is_ok() {
                 self.length += part.len() as u64;
                 file.write_header_field(HeaderField::Output, self.length)
@@ -301,7 +310,8 @@ impl Appender {
     }
 }
 
-/// Returns the position of an offset of the output in the file, and how many bytes one call may take there.
+/// Maps an offset in the output to a position in the attempt file. Returns that position, and the maximum number of bytes to read or write
+/// there in one call.
 fn locate_output(offset: u64) -> (u64, u64) {
     let (at, end) = match offset.checked_sub(OUTPUT_HEAD_BYTES) {
         None => (offset, OUTPUT_HEAD_BYTES),

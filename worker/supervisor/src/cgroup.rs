@@ -8,24 +8,26 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Maximum number of checks whether a cgroup is frozen. Processes missed because it was not are killed in the next round.
+/// Maximum number of times to check whether a cgroup has frozen. If it has not frozen by then, the kill may miss some processes, and the
+/// next round of kills catches them.
 const FREEZE_CHECKS_MAX: u32 = 100;
-/// Time between two checks or attempts.
+/// Delay between tries while waiting for a cgroup to freeze, become empty or be removed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum number of attempts to empty or remove a cgroup. It can be removed only shortly after its last process has ended.
+/// Maximum number of tries to empty or remove a cgroup. Retries are needed because a cgroup stays busy for a moment after its last process
+/// has ended.
 const REMOVE_ATTEMPTS_MAX: u32 = 100;
 
 /// Version of cgroups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CgroupVersion {
-    /// Version 1, with the freezer.
+    /// Cgroups of version 1, with the freezer controller.
     V1,
     /// Version 2, with `cgroup.kill`.
     V2,
 }
 
 impl CgroupVersion {
-    /// Returns the name used in settings and in the description of a process.
+    /// Returns the version's name, which is used in settings and to describe a process to its supervisor.
     pub fn name(self) -> &'static str {
         match self {
             CgroupVersion::V1 => "cgroup1",
@@ -38,8 +40,8 @@ impl CgroupVersion {
         [CgroupVersion::V1, CgroupVersion::V2].into_iter().find(|version| version.name() == name)
     }
 
-    /// Returns the file that moves the writing process into the cgroup. For version 1 it moves only the writing thread, which avoids
-    /// waiting for other threads.
+    /// Returns the name of the control file that a process writes to in order to join the cgroup. With cgroup version 1, the write moves
+    /// only the calling thread into the cgroup, which avoids waiting for other threads.
     pub fn join_file(self) -> &'static str {
         match self {
             CgroupVersion::V1 => "tasks",
@@ -79,9 +81,10 @@ impl RunCgroup {
         &self.dir
     }
 
-    /// Creates the cgroup and opens the file that moves a process into it when the process writes `0`.
+    /// Creates the cgroup, and opens the control file for joining it. A process joins the cgroup by writing `0` to that file.
     pub fn create(&self) -> io::Result<File> {
-        // Creates the worker's cgroup too: an earlier worker on the same data folder may just have removed it.
+        // This also creates the parent cgroup, which belongs to the worker. An earlier worker on the same data folder may just have removed
+        // it.
         fs::create_dir_all(&self.dir)?;
         File::options().write(true).open(self.dir.join(self.version.join_file()))
     }
@@ -93,7 +96,7 @@ impl RunCgroup {
         !any
     }
 
-    /// Kills all current processes once. A missing cgroup is not an error.
+    /// Kills the processes that are currently in the cgroup, in a single pass. A missing cgroup is not an error.
     pub fn kill(&self) -> io::Result<()> {
         let done = match self.version {
             CgroupVersion::V2 => fs::write(self.dir.join("cgroup.kill"), "1"),
@@ -105,7 +108,7 @@ impl RunCgroup {
         }
     }
 
-    /// Freezes the cgroup, so that no process can fork and the list is complete, and kills its processes.
+    /// Kills the processes in a version 1 cgroup. Freezes the cgroup first, so that no process can fork while the processes are listed.
     fn kill_frozen(&self) -> io::Result<()> {
         let state = self.dir.join("freezer.state");
         fs::write(&state, "FROZEN")?;
@@ -116,10 +119,10 @@ impl RunCgroup {
             std::thread::sleep(CHECK_INTERVAL);
         }
         self.for_each_process(&mut |pid| {
-            // The process may have ended already.
+            // Ignore the error, because the process may have ended already.
             let _ = kill_process(pid, Signal::KILL);
         });
-        // The signals take effect after thawing.
+        // Thaw the cgroup, because the signals take no effect while its processes are frozen.
         fs::write(&state, "THAWED")
     }
 
@@ -133,7 +136,7 @@ impl RunCgroup {
         }
     }
 
-    /// Kills processes until none is left or the attempts are used up, then removes the cgroup.
+    /// Kills the cgroup's processes repeatedly, until it is empty or the retry limit is reached. Then removes the cgroup.
     pub fn kill_all(&self) {
         for _ in 0..REMOVE_ATTEMPTS_MAX {
             if self.is_empty() {

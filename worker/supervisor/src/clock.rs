@@ -1,6 +1,7 @@
 //! The time since boot.
 //!
-//! All processes of a machine share this clock, and nobody can set it. So a worker and its supervisors can exchange deadlines in it.
+//! All processes of a machine share this clock, and nobody can set it. So a worker and its supervisors can use this clock for the deadlines
+//! that they send each other.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The supervisor of a container: it ends the container when the worker's lease or the time limit expires.
 //!
-//! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. So its supervisor continues,
-//! too, and takes renewals of the lease from the [`AttemptFile`], whichever worker writes them. Before it stops the container, it notes the
-//! reason there.
+//! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. So the supervisor keeps running
+//! too. It reads lease renewals from the [`AttemptFile`], where a restarted worker can also write them. Before the supervisor stops the
+//! container, it records the reason in that file.
 
 use crate::assignment::{assignment, split_assignment};
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
@@ -16,23 +16,23 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-/// First argument after [`SUPERVISOR_ARG`](crate::SUPERVISOR_ARG).
+/// The argument that follows [`SUPERVISOR_ARG`](crate::SUPERVISOR_ARG) if the process is to supervise a container.
 const CONTAINER_ARG: &str = "container";
-/// Pause before an engine that did not do what it should is asked again.
+/// Delay between tries to stop a container through its engine.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for a response, in addition to the time that the container has to end.
+/// Timeout for a response from the container engine. For a stop request, the container's grace period is added to it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response: far more than the description of one container.
 const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// A container and its supervision.
+/// Tells a supervisor which container to watch, and when to stop it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ContainerSpec {
     /// Socket of the engine.
     pub engine: PathBuf,
     /// Id or name of the container.
     pub container: String,
-    /// End of the time limit, as time since boot.
+    /// The time at which the time limit expires, measured since boot.
     pub until: Option<Duration>,
     /// Time between asking the container to end and killing it.
     pub grace: Duration,
@@ -41,7 +41,8 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
-    /// Encodes the description as arguments of a supervisor, whose standard input is the locked attempt file.
+    /// Encodes this description as command-line arguments for a supervisor. The caller must also pass the locked attempt file as the
+    /// supervisor's standard input.
     pub fn encode(&self) -> Vec<OsString> {
         let millis = |duration: Duration| duration.as_millis().to_string();
         let mut args = vec![
@@ -58,7 +59,7 @@ impl ContainerSpec {
         args
     }
 
-    /// Decodes arguments. Returns `None` if they are not those of a container.
+    /// Parses a supervisor's command-line arguments. Returns `None` if they do not describe a container.
     fn decode(args: impl Iterator<Item = OsString>) -> Option<Self> {
         let mut spec = Self::default();
         let (mut since, mut length) = (None, None);
@@ -79,7 +80,7 @@ impl ContainerSpec {
         (!spec.container.is_empty()).then_some(spec)
     }
 
-    /// Returns the reason to end the container now, and the time that it has left.
+    /// If the lease or the time limit requires stopping the container now, returns the reason and the grace period before the kill.
     fn due_stop_reason_and_grace(&self, now: Duration) -> Option<(StopReason, Duration)> {
         let lease = self.lease.filter(|lease| lease.terminate_at() <= now);
         let lease = lease.map(|lease| (StopReason::Contact, lease.kill_at().saturating_sub(now)));
@@ -88,12 +89,12 @@ impl ContainerSpec {
     }
 }
 
-/// Whether the arguments of a supervisor are those for a container.
+/// Whether a supervisor's first argument tells it to supervise a container.
 pub(crate) fn is_container_arg(first: Option<&OsString>) -> bool {
     first.is_some_and(|first| first == CONTAINER_ARG)
 }
 
-/// Supervises a container until it is over.
+/// Supervises a container until it has ended.
 pub(crate) fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
     let file = io::stdin().as_fd().try_clone_to_owned().map(AttemptFile::from);
     match (ContainerSpec::decode(args.skip(1)), file) {
@@ -111,7 +112,8 @@ fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
         if let (Some(lease), Some(since)) = (&mut spec.lease, file.last_contact()) {
             lease.renew(since);
         }
-        // A worker removes the container before the attempt file. So if only the file is gone, the worker's folder was deleted.
+        // Stop the container if the attempt file is deleted. A worker always removes the container before the file, so a deleted file means
+        // that someone deleted the worker's folder.
         let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
         if let Some((why, left)) = spec.due_stop_reason_and_grace(now).or(abandoned) {
             return stop_container(&spec, file, why, left);
@@ -129,7 +131,8 @@ enum State {
     Over,
 }
 
-/// Ends the container, and returns when it is over. An engine that does not answer is asked again, because nothing else can end it.
+/// Stops the container, and returns once it has exited. Keeps retrying if the engine does not respond, because only the engine can stop the
+/// container.
 fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Duration) {
     let path = format!("/containers/{}", spec.container);
     loop {
@@ -143,11 +146,11 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
                 let _ = call_engine(&spec.engine, "POST", &stop, left + RESPONSE_TIMEOUT);
                 left = Duration::ZERO;
             }
-            // A start that is still under way fails once the container is gone.
+            // The container has not started yet. Remove it, so that any start request still in progress will fail.
             Ok(State::Created) => {
                 drop(call_engine(&spec.engine, "DELETE", &format!("{path}?force=1"), RESPONSE_TIMEOUT))
             }
-            // Neither engine nor worker are there any more.
+            // Give up, because the engine does not respond and the deleted attempt file shows that the worker is gone too.
             Err(_) if file.is_deleted() => return,
             Err(_) => {}
         }
@@ -164,7 +167,8 @@ fn fetch_container_state(engine: &Path, path: &str) -> io::Result<State> {
     }
 }
 
-/// Extracts the state from a container's JSON description. Strings from users cannot match, because their quotes are escaped.
+/// Extracts the state from a container's JSON description by a text search. User-supplied strings in the JSON cannot cause a false match,
+/// because their quotes are escaped.
 fn parse_state(description: &str) -> State {
     let state = description.split_once("\"State\":{").map_or("", |(_, state)| state);
     let status = state.split_once("\"Status\":\"").map_or("", |(_, status)| status);
@@ -175,7 +179,8 @@ fn parse_state(description: &str) -> State {
     }
 }
 
-/// Sends a request to the engine, and returns status and answer. HTTP/1.0 has neither chunks nor further requests.
+/// Sends a request to the container engine, and returns the status code and the raw response. Uses HTTP/1.0 to avoid chunked encoding and
+/// keep-alive.
 fn call_engine(engine: &Path, method: &str, path: &str, timeout: Duration) -> io::Result<(u16, String)> {
     let mut stream = UnixStream::connect(engine)?;
     stream.set_read_timeout(Some(timeout))?;

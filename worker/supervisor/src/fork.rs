@@ -1,4 +1,4 @@
-//! What the fork server needs of the kernel: a copy of this process, signals, and priorities.
+//! System calls that the fork server needs, for forking, signal handling and process priorities.
 //!
 //! Most of these calls have no safe wrapper, so they are collected here. They rely on the fork server having a single thread.
 #![allow(
@@ -14,15 +14,15 @@ use std::mem::{ManuallyDrop, MaybeUninit};
 use std::os::fd::{FromRawFd, OwnedFd};
 
 const OOM_SCORE_ADJ_PATH: &str = "/proc/self/oom_score_adj";
-/// From `ioprio_set(2)`. Larger priorities are lower.
+/// Constants from `ioprio_set(2)`. A larger number means a lower I/O priority.
 const IOPRIO_WHO_PROCESS: c_int = 1;
 const IOPRIO_LOWEST_BEST_EFFORT: c_int = 2 << 13 | 7;
 
-/// Forks this process, which must have only one thread. Returns `true` in the child. The parent ignores SIGCHLD, so it collects no zombies;
-/// the child restores the default, so it can wait for its own children.
+/// Forks this process, which must have only one thread. Returns `true` in the child. The parent ignores SIGCHLD, so that its ended children
+/// do not become zombies. The child restores the default handling of SIGCHLD, so that it can wait for its own children.
 pub(crate) fn fork() -> io::Result<bool> {
-    // SAFETY: there is no other thread that could hold a lock, so the new process may do everything that this one may. Neither action of a
-    // signal runs any code.
+    // SAFETY: the process has no other thread that could hold a lock, so the child may safely do anything that the parent may. `SIG_IGN`
+    // and `SIG_DFL` install no handler code.
     unsafe {
         libc::signal(libc::SIGCHLD, libc::SIG_IGN);
         match libc::fork() {
@@ -36,24 +36,26 @@ pub(crate) fn fork() -> io::Result<bool> {
     }
 }
 
-/// Blocks the signal of ended children, and the signals that stop a daemon. Those also reach supervisors when they are sent to a whole
-/// service or by name, and the death of a supervisor would kill its process without warning.
+/// Blocks SIGCHLD and the signals that normally stop a daemon. Stop signals also reach supervisors if they are sent to a whole systemd
+/// service or by process name. A supervisor must survive them, because its death would kill its command without warning.
 pub(crate) fn block_signals() -> io::Result<()> {
     set_blocked_signals(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
 }
 
-/// Gives all signals but SIGPIPE their default action, because commands would inherit those that are ignored. `nohup` ignores one, and
-/// `posix_spawn` of glibc 2.36 leaves the library's own two ignored (32 and 33), which only the system call can undo.
+/// Resets all signals except SIGPIPE to their default action, because commands would otherwise inherit ignored signals. For example,
+/// `nohup` ignores SIGHUP. In glibc 2.36, `posix_spawn` also leaves glibc's internal signals 32 and 33 ignored, and only the raw system
+/// call can reset these two.
 pub(crate) fn reset_signal_actions() {
-    // The kernel's `struct sigaction`, whose zeros mean the default action.
+    // This array stands for the kernel's `struct sigaction`. All zeros select the default action.
     let action = [0_u64; 4];
     for signal in (1..=libc::SIGRTMAX()).filter(|signal| *signal != libc::SIGPIPE) {
-        // SAFETY: the call only reads the action, and the default one runs no code. It fails for signals that cannot be changed.
+        // SAFETY: the call only reads `action`, and the default action runs no handler code. For signals that cannot be changed, the call
+        // just fails.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, action.as_ptr(), 0_usize, size_of::<u64>()) };
     }
 }
 
-/// Undoes [`block_signals`], which a new program would inherit. Allocates nothing and takes no lock.
+/// Undoes [`block_signals`], because a new program would inherit the blocked signals. Allocates nothing and takes no lock.
 pub(crate) fn unblock_signals() -> io::Result<()> {
     set_blocked_signals(&[])
 }
@@ -66,7 +68,7 @@ pub(crate) fn block_core_signals() -> io::Result<()> {
 
 fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
     let set = signal_set(signals);
-    // SAFETY: the call only reads the set.
+    // SAFETY: `sigprocmask` only reads the signal set.
     if unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) } < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -76,18 +78,18 @@ fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
 /// Returns a signalfd that is readable while SIGCHLD is pending. In a forked process, it reports the children of that process.
 pub(crate) fn watch_children() -> io::Result<OwnedFd> {
     let signal = signal_set(&[libc::SIGCHLD]);
-    // SAFETY: the call only reads the set.
+    // SAFETY: `signalfd` only reads the signal set.
     let file = unsafe { libc::signalfd(-1, &raw const signal, libc::SFD_CLOEXEC) };
     if file < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just created it, and nothing else uses it.
+    // SAFETY: the kernel has just created this file descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(file) })
 }
 
 fn signal_set(signals: &[c_int]) -> libc::sigset_t {
     let mut set = MaybeUninit::uninit();
-    // SAFETY: the first call initializes the set. Neither can fail for an existing signal.
+    // SAFETY: `sigemptyset` initializes the set. Neither call can fail for valid signal numbers.
     unsafe {
         libc::sigemptyset(set.as_mut_ptr());
         for signal in signals {
@@ -97,8 +99,9 @@ fn signal_set(signals: &[c_int]) -> libc::sigset_t {
     }
 }
 
-/// Resets the daemon's raised priorities, so that commands do not inherit them: nice value and OOM score become 0, as under cron, and the
-/// I/O priority the lowest. Priorities that are lower already stay. Failures are harmless.
+/// Drops any raised priorities that this process has from the daemon, so that commands do not inherit them. The nice value and the OOM
+/// score become 0, as under cron. The I/O priority becomes the lowest best-effort level. A priority that is already lower is not changed.
+/// Failures are harmless.
 pub(crate) fn lower_priorities() {
     if getpriority_process(None).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(None, 0);
@@ -114,20 +117,20 @@ pub(crate) fn lower_priorities() {
     }
 }
 
-/// Closes all files but the standard ones. The program that started the worker may have left some open, which no command must see. Must be
-/// called before this process opens any.
+/// Closes all file descriptors except stdin, stdout and stderr. The program that started the worker may have leaked descriptors, and
+/// commands must not inherit them. Must be called before this process opens any file.
 pub(crate) fn close_inherited_files() {
-    // SAFETY: nothing in this process owns a file yet, except for the standard ones. Before kernel 5.9 the call has no effect.
+    // SAFETY: no value in this process owns a file descriptor above 2 yet. Before Linux 5.9, the call has no effect.
     unsafe {
         libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, 0_u32);
     }
 }
 
-/// Redirects standard input of this process to `/dev/null`, so that forked processes do not have it.
+/// Redirects this process's standard input to `/dev/null`, so that forked processes do not inherit the original input.
 pub(crate) fn redirect_stdin_to_null() -> io::Result<()> {
     let nothing = File::open("/dev/null")?;
-    // SAFETY: the standard library ensures that standard input is open before `main`. No other value owns it, and `ManuallyDrop` keeps
-    // this one from closing it. `dup2` replaces it atomically.
+    // SAFETY: the standard library ensures that standard input is open before `main`. No other value owns it, and `ManuallyDrop` keeps this
+    // `OwnedFd` from closing it. `dup2` replaces it atomically.
     let mut input = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(0) });
     Ok(rustix::io::dup2(&nothing, &mut input)?)
 }

@@ -1,10 +1,11 @@
-//! The lease of an attempt that must end before it starts elsewhere.
+//! Leases, which ensure that an attempt is stopped before its run starts again on another worker.
 //!
-//! When a lease expires, the leader may give the run to another worker. So SIGTERM and SIGKILL are both due some time before that.
+//! When a lease expires, the leader may give the run to another worker. So the supervisor sends SIGTERM and then SIGKILL some time before
+//! the expiry.
 
 use std::time::Duration;
 
-/// Longest time from SIGTERM to SIGKILL, and from SIGKILL to the end of the lease.
+/// Upper limit for each of two margins: the time from SIGTERM to SIGKILL, and the time from SIGKILL to the end of the lease.
 const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// A lease, counted from the time when the worker sent the last acknowledged heartbeat.
@@ -17,22 +18,23 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns when the worker stops starting runs, if this is the lease of its session.
+    /// Returns the time after which the worker must start no new runs. This is meaningful only for the lease of the worker's session, not
+    /// for the lease of an attempt.
     pub fn start_deadline(self) -> Duration {
         self.since + self.length * 4 / 10
     }
 
-    /// Returns when running processes are asked to end.
+    /// Returns the time at which running processes are asked to terminate.
     pub fn terminate_at(self) -> Duration {
         self.kill_at() - self.stop_margin()
     }
 
-    /// Returns when running processes are killed.
+    /// Returns the time at which running processes must be killed.
     pub fn kill_at(self) -> Duration {
         self.since + self.length - self.stop_margin()
     }
 
-    /// Counts from a later contact. An earlier one changes nothing.
+    /// Restarts the lease at `since`, the time of a contact with the leader. Has no effect if the lease already starts later.
     pub(crate) fn renew(&mut self, since: Duration) {
         self.since = self.since.max(since);
     }

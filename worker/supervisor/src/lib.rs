@@ -6,19 +6,19 @@
 //!                               attempt file  <-->  a later worker
 //! ```
 //!
-//! Supervisors are forked by a [`ForkServer`], which saves the start of a program for each. A supervisor whose run has left nothing behind
-//! takes another [`send_request`], which saves the fork.
+//! Supervisors are forked by a [`ForkServer`], which is cheaper than executing a new program for each supervisor. If a run leaves no
+//! processes behind, its supervisor can get another run through [`send_request`], which also avoids the fork.
 //!
-//! The supervisor starts the run's process and hears of every acknowledged heartbeat. It ends the process tree on its own when the lease or
-//! the time limit expires, even if the worker is stopped, starved or dead. The end of the worker ends nothing: output and exit status go to
-//! an [`AttemptFile`], through which the next worker continues the attempt.
+//! The supervisor starts the run's process and gets a lease renewal whenever the leader acknowledges a heartbeat. It ends the process tree
+//! on its own when the lease or the time limit expires, even if the worker is stopped, starved or dead. The run continues if the worker
+//! exits: output and exit status go to an [`AttemptFile`], through which the next worker continues the attempt.
 //!
-//! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent become its children, and a run
-//! is over only when the kernel reports that it has none. If the worker is configured to use cgroups, the tree also has its own cgroup.
-//! Then even processes that fork faster than the supervisor finds them are killed at once, and processes that outlive a killed
+//! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent become its children, and a run is over
+//! only when the kernel reports that the supervisor has no children left. If the worker is configured to use cgroups, the tree also has its
+//! own cgroup. Then even processes that fork faster than the supervisor finds them are killed at once, and processes that outlive a killed
 //! supervisor are still found.
 //!
-//! A process of a named user runs in a PAM session ([`Login`]), as under cron.
+//! If a task names a user, its process runs in a PAM session ([`Login`]), as under cron.
 //!
 //! A container has a supervisor of another kind ([`container`]).
 //!
@@ -63,9 +63,11 @@ pub use server::{ForkServer, main, supervisor_program};
 pub use spec::ProcessSpec;
 pub use tree::kill_processes_of;
 
-/// How often an attempt file is polled, by a supervisor without its worker and by the worker that has adopted it.
+/// Interval for polling an attempt file. After a worker restart, both the supervisor and the new worker poll the file, because they have no
+/// socket between them.
 pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
-/// First argument of a fork server, and of the supervisor of a container. The daemon also becomes one when it gets this argument.
+/// The first command-line argument of a fork server or a container's supervisor. If the daemon's executable is started with this argument,
+/// it runs in one of these roles.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
-/// Name of the supervisor program. The number is the version of its messages, so that the daemon never starts an incompatible one.
+/// File name of the supervisor program. The number is the protocol version, so that the daemon never starts an incompatible supervisor.
 pub const PROGRAM: &str = "sched-supervise-7";

@@ -1,49 +1,53 @@
 //! Replaces secrets in output. This prevents accidents, not attacks: a command can print a secret in any other form.
 //!
-//! Programs differ in which characters they escape, and where they break lines. So the text is decoded, once for each [`Spelling`].
+//! Programs differ in which characters they escape, and where they break lines. So this module decodes the output once for each encoding
+//! ([`Spelling`]), and searches the decoded text.
 
 use data_encoding::{BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Shorter values occur by chance, and replacing them would show where they do.
+/// Minimum length of a secret that is masked. A shorter value can occur in ordinary output by chance, and masking it there would give it
+/// away.
 const SECRET_BYTES_MIN: usize = 8;
-/// Shortest line of Base64 or hexadecimal digits that the next one continues. The end of such a line may have to wait for the next one,
-/// which must not happen to ordinary words.
+/// If a line ends with at least this many Base64 or hexadecimal digits, an encoded secret may continue on the next line. The end of the
+/// line may then be held back until the next line arrives. The minimum keeps ordinary words from being held back.
 const WRAPPED_LINE_DIGITS_MIN: usize = 16;
-/// Longest line break with its indentation. It bounds the text that is held back.
+/// Maximum amount of white space (a line break and indentation) that is skipped within an encoded secret. It limits how much text is held
+/// back.
 const GAP_BYTES_MAX: usize = 64;
-/// Takes the place of a secret.
+/// The text that replaces a secret.
 const PLACEHOLDER: &[u8] = b"***";
 
-/// Replaces secrets in a text that arrives in parts.
+/// Masks secrets in text that arrives in chunks.
 #[derive(Default)]
 pub struct SecretRedactor {
     scanners: Vec<Scanner>,
     /// Position of `held` in the whole text.
     offset: usize,
-    /// The end of the text so far, as long as it can be the beginning of a secret.
+    /// The most recent input, which is held back because it could be the beginning of a secret.
     held: Vec<u8>,
     /// For each byte of `held`, whether it belongs to a secret that was found.
     is_secret: Vec<bool>,
-    /// Whether the text before it ends with a secret.
+    /// Whether the text just before `held` ends with a secret.
     after_secret: bool,
 }
 
 impl SecretRedactor {
-    /// Returns a mask for these values: as they are, percent-encoded, with the escapes of JSON, in Base64 and in hexadecimal. Each line
-    /// of a value is also masked by itself, because programs indent lines and give them prefixes.
+    /// Creates a redactor for these secret values. It finds them in plain, percent-encoded, JSON-escaped, Base64 and hexadecimal form. Each
+    /// line of a multi-line value is also masked separately, because programs may indent lines or add prefixes.
     pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
         use Spelling::{Base64, Hex, Json, Percent, Plain};
-        // Programs often print a value without the line break at its end.
+        // Trim trailing white space, because programs often print a value without its final line break.
         let values: BTreeSet<&[u8]> = values.into_iter().map(<[u8]>::trim_ascii_end).collect();
         let scanners = [Plain, Percent, Json, Base64, Hex].map(|spelling| Scanner::new(spelling, &values));
         let scanners = scanners.into_iter().filter(|scanner| !scanner.patterns.is_empty());
         Self { scanners: scanners.collect(), ..Self::default() }
     }
 
-    /// Takes the next part of the text, and returns what can be shown so far.
+    /// Processes the next chunk, and returns the masked text that is safe to show so far. Holds back bytes that could be the beginning of a
+    /// secret.
     pub fn redact_chunk(&mut self, part: &[u8]) -> Vec<u8> {
         self.held.extend_from_slice(part);
         self.is_secret.resize(self.held.len(), false);
@@ -54,27 +58,27 @@ impl SecretRedactor {
         self.drain_redacted(settled)
     }
 
-    /// Returns the rest of the text.
+    /// Ends the input, and returns the masked text that was still held back.
     pub fn finish(&mut self) -> Vec<u8> {
         self.scanners.clear();
         self.drain_redacted(self.held.len())
     }
 
-    /// Returns a whole text without secrets.
+    /// Masks the secrets in a complete string.
     pub fn redact_text(mut self, text: &str) -> String {
         let mut shown = self.redact_chunk(text.as_bytes());
         shown.extend(self.finish());
         String::from_utf8_lossy(&shown).into_owned()
     }
 
-    /// Returns other bytes without secrets. The text so far is not affected.
+    /// Masks the secrets in `bytes`, which are separate from the stream of chunks. The state of that stream does not change.
     pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
         let restart = |scanner: &Scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone());
         let mut fresh = Self { scanners: self.scanners.iter().map(restart).collect(), ..Self::default() };
         [fresh.redact_chunk(bytes), fresh.finish()].concat()
     }
 
-    /// Returns the first `count` bytes, with each secret replaced.
+    /// Removes the first `count` bytes from `held`, and returns them with each secret replaced by the placeholder.
     fn drain_redacted(&mut self, count: usize) -> Vec<u8> {
         self.offset += count;
         let mut shown = Vec::with_capacity(count);
@@ -90,35 +94,35 @@ impl SecretRedactor {
     }
 }
 
-/// A way to write a value.
+/// An encoding in which a secret can appear in output.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Spelling {
     Plain,
-    /// As in addresses and forms. `+` and a space count as equal.
+    /// Percent-encoding, as in URLs and forms. `+` and a space count as equal.
     Percent,
-    /// As in a string of JSON.
+    /// Escaped as in a JSON string.
     Json,
-    /// With either alphabet.
+    /// Base64 with the standard or the URL-safe alphabet.
     Base64,
-    /// In either case.
+    /// Hexadecimal digits in upper or lower case.
     Hex,
 }
 
-/// Finds secrets in one spelling.
+/// Finds secrets in one encoding, such as Base64.
 struct Scanner {
     spelling: Spelling,
     patterns: Arc<Patterns>,
     /// Current node of the trie: the longest prefix of a pattern that the decoded text ends with.
     node: u32,
-    /// The newest range of the whole text that is marked. A secret that overlaps itself would otherwise be marked again for each byte.
+    /// The range of the input that was most recently marked as secret. It avoids marking the same bytes repeatedly when matches overlap.
     marked: Range<usize>,
-    /// Position in the whole text up to which it is decoded.
+    /// Number of input bytes that have been decoded so far.
     position: usize,
-    /// Positions of the newest decoded bytes.
+    /// For each recently decoded byte, the input offset at which its encoded form starts.
     starts: Vec<usize>,
-    /// Digits of Base64 or hexadecimal in a row.
+    /// Number of consecutive Base64 or hexadecimal digits that were just read.
     digits: usize,
-    /// White space since the last of them.
+    /// Number of white space bytes that were skipped since the last digit.
     gap: usize,
 }
 
@@ -142,8 +146,8 @@ impl Scanner {
         Self { spelling, patterns, node: ROOT, marked: 0..0, position: 0, starts: Vec::new(), digits: 0, gap: 0 }
     }
 
-    /// Marks the secrets that end in the new part of `held`, which begins at `offset`. Returns the number of its bytes that no later secret
-    /// can include.
+    /// Scans the new bytes in `held`, and flags each match in `is_secret`. `offset` is the position of `held` in the whole input. Returns
+    /// how many leading bytes of `held` can be released, because no future match can include them.
     fn mark_secrets(&mut self, offset: usize, held: &[u8], is_secret: &mut [bool]) -> usize {
         let mut decoded = Vec::new();
         while let Some(length) = self.decode_next(&held[self.position - offset..], &mut decoded) {
@@ -168,7 +172,8 @@ impl Scanner {
         self.starts.first().unwrap_or(&self.position) - offset
     }
 
-    /// Decodes the first byte or escape of a text, and returns its length. Returns `None` if the text ends before it does.
+    /// Decodes the first byte or escape sequence in `text`, and returns how many input bytes it used. Returns `None` if `text` is empty or
+    /// ends within the escape sequence.
     fn decode_next(&mut self, text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
         let byte = *text.first()?;
         match self.spelling {
@@ -184,7 +189,8 @@ impl Scanner {
         Some(1)
     }
 
-    /// Returns a byte as the patterns have it, or `None` for white space between digits that belong together.
+    /// Converts a digit to the form that the patterns use: lower-case hexadecimal, or standard Base64. Returns `None` for white space that
+    /// should be skipped, such as the line break in wrapped Base64.
     fn normalize_digit(&mut self, byte: u8) -> Option<u8> {
         let is_hex = self.spelling == Spelling::Hex;
         let is_continued = self.digits >= WRAPPED_LINE_DIGITS_MIN || (is_hex && byte == b' ');
@@ -212,7 +218,8 @@ fn decode_hex(digits: &[u8]) -> Vec<u8> {
     HEXLOWER_PERMISSIVE.decode(digits).unwrap_or_default()
 }
 
-/// Whether a text begins like `form`, in which `X` is a hexadecimal digit. Returns `None` if it ends too early to tell.
+/// Whether `text` starts with the pattern `form`, in which `X` matches any hexadecimal digit. Returns `None` if `text` is too short to
+/// decide.
 fn fits_escape(text: &[u8], form: &[u8]) -> Option<bool> {
     let fits = |(byte, wanted): (&u8, &u8)| match wanted {
         b'X' => byte.is_ascii_hexdigit(),
@@ -247,32 +254,33 @@ fn decode_json_escape(text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
     Some(length)
 }
 
-/// Returns the part of an encoded text that depends only on `value`, when so many other bytes are encoded before it, as in `user:password`.
+/// Base64-encodes `value` as if `before` other bytes preceded it, like the password in `user:password`. Returns only the characters that do
+/// not depend on the surrounding bytes.
 fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
     let text = BASE64_NOPAD.encode(&[&vec![0; before], value].concat());
-    // Each character stands for six bits.
+    // Each Base64 character encodes six bits.
     let (first, last) = ((before * 8).div_ceil(6), (before + value.len()) * 8 / 6);
     text.as_bytes()[first.min(last)..last].to_vec()
 }
 
-/// The root of the trie. It is never a child or sibling, so in those fields it means "none".
+/// Index of the trie's root. The root is never a child or sibling, so this value means "none" in `first_child` and `next_sibling`.
 const ROOT: u32 = 0;
 
-/// Texts to find, by the algorithm of Aho and Corasick (1975). It looks at each byte once, so that parts can have any size, and its time
-/// does not grow with the number of texts.
+/// A trie of the strings to find, for the Aho-Corasick algorithm (1975). The algorithm reads each input byte once, so the input can arrive
+/// in chunks of any size. Its running time does not grow with the number of strings.
 struct Patterns(Vec<Node>);
 
 /// A node of the trie: a prefix of one or more patterns.
 #[derive(Default)]
 struct Node {
-    /// Its last byte, and its length.
+    /// The last byte of this node's prefix. `depth` is the prefix's length.
     byte: u8,
     depth: u32,
     first_child: u32,
     next_sibling: u32,
-    /// The failure link: the node of the longest proper suffix.
+    /// The failure link. It points to the node for the longest proper suffix of this node's text that is also in the trie.
     shorter: u32,
-    /// Length of the longest pattern that is a suffix of this node, or 0.
+    /// Length of the longest pattern with which this node's bytes end, or 0 if they end with no pattern.
     found: u32,
 }
 
@@ -337,7 +345,8 @@ impl Patterns {
         }
     }
 
-    /// Returns the longest suffix of a node that more input could still extend to a pattern.
+    /// Finds the longest suffix of `node`'s text that could still grow into a pattern with more input. Returns the trie node for that
+    /// suffix.
     fn open_node(&self, mut node: u32) -> u32 {
         while node != ROOT && self.node(node).first_child == ROOT {
             node = self.node(node).shorter;

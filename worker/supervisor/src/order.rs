@@ -1,15 +1,16 @@
-//! What a worker tells a supervisor to do, and why an attempt is ended. The numbers are in [attempt files](crate::AttemptFile).
+//! Commands from a worker to a supervisor, and the reasons for stopping an attempt. Their numeric codes are stored in [attempt
+//! files](crate::AttemptFile).
 
 /// Why an attempt is ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StopReason {
-    /// The cluster has cancelled it, or its file was deleted.
+    /// The cluster has cancelled the attempt, or the attempt file was deleted.
     Cancelled = 1,
-    /// The worker stops, and the attempt cannot survive that.
+    /// The worker is stopping, and the attempt cannot keep running without it.
     Leaving = 2,
-    /// Its lease has expired.
+    /// The attempt's lease has expired, because there was no contact with the leader.
     Contact = 3,
-    /// Its time limit has expired.
+    /// The attempt has reached its time limit.
     Limit = 4,
 }
 
@@ -20,19 +21,19 @@ impl StopReason {
     }
 }
 
-/// An order to a supervisor. Repeating it has no effect.
+/// A command from the worker to a supervisor. Sending the same command again has no further effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SupervisorCommand {
     /// Sends SIGTERM, and SIGKILL after the grace time.
     Terminate(StopReason),
     /// Sends SIGKILL.
     Kill(StopReason),
-    /// Ends the supervisor of a container that is over.
+    /// Tells a container's supervisor to exit, because the container has ended.
     Release,
 }
 
 impl SupervisorCommand {
-    /// Returns the number of the order.
+    /// Returns the command's numeric code.
     pub fn code(self) -> u64 {
         match self {
             SupervisorCommand::Terminate(why) => 0x100 | why as u64,
@@ -41,7 +42,7 @@ impl SupervisorCommand {
         }
     }
 
-    /// Returns `None` for an order of a newer version.
+    /// Decodes a command from its numeric code. Returns `None` for an unknown code, which a newer worker may send.
     pub(crate) fn from_code(code: u64) -> Option<Self> {
         match code >> 8 {
             1 => StopReason::from_code(code & 0xff).map(SupervisorCommand::Terminate),

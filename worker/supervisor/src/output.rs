@@ -1,11 +1,11 @@
-//! The output of a run on its way through the supervisor.
+//! Copies a run's output from its processes to the attempt file and to the worker.
 //!
 //! ```text
 //! processes -- pipe -->  supervisor -- without secrets -->  attempt file, for a later worker
 //!                                   -- pipe ------------->  the worker, while it lives
 //! ```
 //!
-//! A worker that reads slowly slows the processes down, as a pipe does. A dead one does not.
+//! If the worker reads slowly, the processes have to wait, as with any pipe. If the worker has died, they do not wait for it.
 
 use crate::attempt::{Appender, AttemptFile, CHUNK_BYTES};
 use crate::mask::SecretRedactor;
@@ -16,8 +16,8 @@ use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::fd::OwnedFd;
 
-/// Maximum number of reads after a run's end: enough to empty the largest unprivileged pipe. The limit is needed because remaining
-/// processes may keep writing.
+/// Maximum number of reads from the output pipe after a run has ended. This is enough to empty the largest pipe that an unprivileged
+/// process can create. The limit is needed because leftover processes may keep writing.
 const FINAL_READS_MAX: usize = 32;
 
 /// Copies the output of a run to the attempt file and to the worker.
@@ -25,19 +25,20 @@ pub(crate) struct Output<'a> {
     file: &'a AttemptFile,
     appender: Appender,
     mask: Option<SecretRedactor>,
-    /// Absent when all processes have closed it.
+    /// The pipe from the run's processes. It is `None` once they have all closed it.
     source: Option<PipeReader>,
-    /// Absent when the worker has closed it.
+    /// The pipe to the worker. It is `None` once the worker has closed it.
     worker: Option<OwnedFd>,
     /// Bytes that the worker has not taken yet.
     pending: Vec<u8>,
 }
 
 impl<'a> Output<'a> {
-    /// Returns the output, and the pipe for the process.
+    /// Creates the output copier. Also returns the pipe end to which the run's process writes.
     pub(crate) fn new(file: &'a AttemptFile, worker: OwnedFd, secrets: &[Vec<u8>]) -> io::Result<(Self, PipeWriter)> {
         let (source, sink) = io::pipe()?;
-        // A process can open the pipe for reading too, and take the bytes that `poll` has announced.
+        // Make the pipe non-blocking. A run's process could open it for reading too, and take the bytes after `poll` has reported them. A
+        // blocking read would then hang.
         ioctl_fionbio(&source, true)?;
         ioctl_fionbio(&worker, true)?;
         let output = Self {
@@ -56,7 +57,7 @@ impl<'a> Output<'a> {
         self.source.is_none()
     }
 
-    /// Returns the event that [`transfer_next_chunk`](Self::transfer_next_chunk) needs.
+    /// Returns the file descriptor and event to poll for before calling [`transfer_next_chunk`](Self::transfer_next_chunk).
     pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         match &self.worker {
             Some(worker) if !self.pending.is_empty() => Some(PollFd::new(worker, PollFlags::OUT)),
@@ -64,7 +65,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Moves one chunk. Call it only after its event.
+    /// Copies one chunk of output. Call this only after the event from `poll_fd` has occurred.
     pub(crate) fn transfer_next_chunk(&mut self) {
         if self.pending.is_empty() {
             self.read();
@@ -99,7 +100,7 @@ impl<'a> Output<'a> {
         self.pending.extend_from_slice(bytes);
     }
 
-    /// Completes the attempt file with what is in the pipe, and a note of the supervisor.
+    /// Copies the output that is left in the pipe to the attempt file, and then appends the supervisor's `note`.
     pub(crate) fn copy_remaining(&mut self, note: &str) {
         for _ in 0..FINAL_READS_MAX {
             let is_ready = |source| poll(&mut [PollFd::new(source, PollFlags::IN)], Some(&Timespec::default()));
@@ -114,7 +115,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Waits until the worker has taken the rest or has died, and closes its pipe.
+    /// Writes the pending output to the worker, and closes the pipe. Blocks until the write completes or the worker has died.
     pub(crate) fn close(self) {
         if let Some(worker) = self.worker.filter(|_| !self.pending.is_empty()) {
             let _ = ioctl_fionbio(&worker, false).map(|()| File::from(worker).write_all(&self.pending));

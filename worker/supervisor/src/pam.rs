@@ -1,9 +1,11 @@
-//! A PAM session around a run, as cron opens one.
+//! Opens a PAM session for a run, as cron does for its jobs.
 //!
-//! The modules check the account, and give this process the user's limits, nice value and login id, which the command inherits. They also
-//! provide variables, such as those of `/etc/environment`. Not all of this can be undone, so the supervisor serves no other run afterwards.
+//! The PAM modules check the account, and give this process the user's limits, nice value and login id, which the command inherits. They
+//! also provide environment variables, for example from `/etc/environment`. Not all of this can be undone, so the supervisor serves no
+//! other run afterwards.
 //!
-//! The library is loaded only here. Other supervisors stay small, and machines without PAM need none.
+//! The PAM library is loaded at run time, and only when a session is needed. So other supervisors stay small, and the program also works on
+//! machines without PAM.
 #![allow(
     unsafe_code,
     reason = "a library that is loaded at run time has no safe wrapper: see each block for what makes it safe"
@@ -17,14 +19,16 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::{io, ptr};
 
-/// The error of a start for which the account has expired, or may not run jobs.
+/// The `errno` for a command that was not started because its account has expired or is not allowed to run jobs.
 pub const ACCOUNT_REFUSED_ERRNO: Errno = Errno::KEYEXPIRED;
-/// The error of a start for which the library or a module has failed, or has taken too long.
+/// The `errno` for a command that could not start because the PAM library or a PAM module failed or timed out.
 pub const SESSION_FAILED_ERRNO: Errno = Errno::KEYREJECTED;
 
-/// Time for the modules, which may ask a directory service. Other starts can wait behind this one.
+/// Timeout for the PAM modules, in seconds. They may have to query a directory service, and other commands may be waiting to start
+/// meanwhile.
 const TIMEOUT_S: u32 = 20;
-/// The limits of a user that could end or block a supervisor.
+/// The resource limits that the supervisor restores for itself after PAM has applied the user's limits. Low values for these could kill or
+/// block the supervisor.
 const RESTORED_LIMITS: [Resource; 6] =
     [Resource::As, Resource::Cpu, Resource::Data, Resource::Fsize, Resource::Nofile, Resource::Stack];
 
@@ -47,7 +51,7 @@ struct Conversation {
 /// The socket on which [`report_timeout`] writes, or -1 when the worker expects no more messages.
 static WORKER_SOCKET: AtomicI32 = AtomicI32::new(-1);
 
-/// The session that a process runs in.
+/// Describes the PAM session in which a process runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Login {
     /// PAM service, for example `cron`.
@@ -81,7 +85,7 @@ impl Session {
             nice: getpriority_process(None)?,
         };
         let conversation = Conversation { answer: refuse_questions, data: ptr::null_mut() };
-        // SAFETY: the types are those of `security/pam_appl.h`. The library copies the texts and the conversation.
+        // SAFETY: the function types match `security/pam_appl.h`. The library copies the strings and the conversation struct.
         unsafe {
             type Start = unsafe extern "C" fn(*const c_char, *const c_char, &Conversation, &mut Handle) -> c_int;
             type SetItem = unsafe extern "C" fn(Handle, c_int, *const c_char) -> c_int;
@@ -90,22 +94,22 @@ impl Session {
                 this.handle = ptr::null_mut();
                 return Err(SESSION_FAILED_ERRNO.into());
             }
-            // The origin by which rules of `pam_access` name jobs of cron.
+            // Set the terminal name to `cron`, so that `pam_access` rules for cron jobs apply to this run too.
             this.function::<SetItem>(c"pam_set_item")?(this.handle, PAM_TTY, c"cron".as_ptr());
         }
         this.call(c"pam_acct_mgmt", PAM_SILENT).map_err(|_| ACCOUNT_REFUSED_ERRNO)?;
-        // Cron ignores this result, too.
+        // Ignore a failure of `pam_setcred`, as cron does.
         let _ = this.call(c"pam_setcred", PAM_SILENT | PAM_ESTABLISH_CRED);
         this.call(c"pam_open_session", PAM_SILENT)?;
         this.is_open = true;
         Ok(this)
     }
 
-    /// Returns the variables that the modules have set.
+    /// Returns the environment variables that the PAM modules have set.
     pub(crate) fn environment(&self) -> io::Result<Vec<(OsString, OsString)>> {
         let mut variables = Vec::new();
-        // SAFETY: the type is that of `security/pam_appl.h`. The result is null, or a list of texts that ends with a null pointer. It is
-        // not freed, because this process ends with the run.
+        // SAFETY: the function type matches `security/pam_appl.h`. The result is null, or a null-terminated array of C strings. The array
+        // is not freed, because this process ends with the run.
         unsafe {
             type List = unsafe extern "C" fn(Handle) -> *const *const c_char;
             let mut list = self.function::<List>(c"pam_getenvlist")?(self.handle);
@@ -118,8 +122,8 @@ impl Session {
         Ok(variables)
     }
 
-    /// Takes back the supervisor's limits and nice value, after the command has inherited the user's. Failures leave it as cron's own
-    /// process is.
+    /// Restores the supervisor's own limits and nice value, after the command has inherited the user's values. If this fails, the
+    /// supervisor keeps the user's values, as cron's own process does.
     pub(crate) fn restore_own_limits(&self) {
         for (resource, limit) in self.limits {
             let _ = setrlimit(resource, limit);
@@ -127,15 +131,16 @@ impl Session {
         let _ = setpriority_process(None, self.nice);
     }
 
-    /// Calls a function that takes the handle and a number.
+    /// Calls the PAM function `name` with the session's handle and `flags`.
     fn call(&self, name: &CStr, flags: c_int) -> Result<(), Errno> {
-        // SAFETY: all functions that this file passes have this type, and the handle is valid until `pam_end`, which is called last.
+        // SAFETY: every PAM function that is called through this method has this signature. The handle is valid until `pam_end`, which is
+        // called last.
         let status =
             unsafe { self.function::<unsafe extern "C" fn(Handle, c_int) -> c_int>(name)?(self.handle, flags) };
         (status == PAM_SUCCESS).then_some(()).ok_or(SESSION_FAILED_ERRNO)
     }
 
-    /// Returns a function of the library.
+    /// Looks up a function in the PAM library.
     ///
     /// # Safety
     /// `F` must be the type of a pointer to this function.
@@ -143,7 +148,7 @@ impl Session {
         // SAFETY: the library is loaded and the name ends with a zero byte.
         let address = (!self.library.is_null()).then(|| unsafe { libc::dlsym(self.library, name.as_ptr()) });
         let address = address.filter(|address| !address.is_null());
-        // SAFETY: the caller names the type.
+        // SAFETY: the caller guarantees that `F` is the correct function pointer type.
         Ok(unsafe { std::mem::transmute_copy(&address.ok_or(SESSION_FAILED_ERRNO)?) })
     }
 }
@@ -161,18 +166,19 @@ impl Drop for Session {
     }
 }
 
-/// A job has no terminal on which a user could answer.
+/// The PAM conversation callback. It rejects every prompt, because a job has no terminal on which a user could answer.
 extern "C" fn refuse_questions(_: c_int, _: *const c_void, _: *mut c_void, _: *mut c_void) -> c_int {
     PAM_CONV_ERR
 }
 
-/// Ends this process after [`TIMEOUT_S`], unless it is dropped.
+/// A guard that makes this process exit after [`TIMEOUT_S`], unless the guard is dropped first.
 struct Timeout;
 
 impl Timeout {
     fn start(worker: c_int) -> Self {
         WORKER_SOCKET.store(worker, Ordering::Relaxed);
-        // SAFETY: the handler calls only functions that are safe in a signal handler. A new program gets the default action.
+        // SAFETY: the handler calls only functions that are safe in a signal handler. Commands do not inherit the handler, because `exec`
+        // resets it.
         unsafe {
             libc::signal(libc::SIGALRM, report_timeout as extern "C" fn(c_int) as libc::sighandler_t);
             libc::alarm(TIMEOUT_S);

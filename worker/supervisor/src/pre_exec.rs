@@ -21,7 +21,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Time between SIGXCPU at the soft limit of processor time and SIGKILL at the hard limit, in seconds.
+/// Seconds between the soft limit on processor time, which triggers SIGXCPU, and the hard limit, which triggers SIGKILL.
 const CPU_GRACE_S: u64 = 2;
 
 /// User and group ids of a process.
@@ -35,20 +35,21 @@ pub struct Credentials {
     pub groups: Vec<u32>,
 }
 
-/// Resource limits of a process, enforced by the system. Absent limits are those of the worker itself.
+/// Resource limits of a process, enforced by the system. If a field is `None`, the process inherits the worker's limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Limits {
     /// Processor time in seconds, after which the process is ended.
     pub cpu_s: Option<u64>,
     /// Address space in bytes; beyond it, allocations fail.
     pub memory_bytes: Option<u64>,
-    /// Open files.
+    /// Maximum number of open files.
     pub files: Option<u32>,
 }
 
-/// Process settings applied before its program starts. Child processes inherit the limits, each with its own count.
+/// Settings that are applied to a new process before its program starts. Its children inherit the resource limits, but usage is counted
+/// separately for each process.
 pub struct PreExec {
-    /// Working directory: the last of these that the process may enter.
+    /// Candidates for the working directory. The process starts in the last candidate that it may enter.
     dirs: Vec<CString>,
     /// User and groups, if they differ from this process's.
     credentials: Option<(Uid, Gid, Vec<Gid>)>,
@@ -57,17 +58,17 @@ pub struct PreExec {
     limits: Limits,
     /// Parent process. The new process is killed when the parent dies.
     parent: Option<Pid>,
-    /// The file of a cgroup that moves a process into it when the process writes `0`.
+    /// Control file of the run's cgroup. The new process joins the cgroup by writing `0` to it.
     cgroup: Option<OwnedFd>,
     /// Folder to enter before the change of user.
     entry: Option<CString>,
 }
 
 impl PreExec {
-    /// Returns settings for a process in a new session.
+    /// Returns the settings for starting a process in its own Unix session.
     ///
     /// # Errors
-    /// The name of a folder contains a zero byte.
+    /// Fails if a folder's name contains a zero byte.
     pub fn new(
         entry: Option<&Path>,
         dirs: &[PathBuf],
@@ -91,14 +92,14 @@ impl PreExec {
         })
     }
 
-    /// Ties the new process to this one. This process must start it from its main thread, because the kernel kills it when the thread that
-    /// started it ends.
+    /// Makes the kernel kill the new process if this supervisor dies. The new process must be started from the main thread, because the
+    /// kernel sends the signal as soon as the starting thread ends.
     #[must_use]
     pub fn with_supervisor(self, cgroup: Option<OwnedFd>) -> Self {
         Self { parent: Some(getpid()), cgroup, ..self }
     }
 
-    /// Applies the settings to this process, which must start its program next. Allocates nothing and takes no lock.
+    /// Applies the settings to this process, which must call `exec` next. This function allocates nothing and takes no lock.
     pub(crate) fn apply(&self) -> io::Result<()> {
         // A new session has no terminal, so programs that ask for a password there fail at once instead of waiting.
         setsid()?;
@@ -117,25 +118,26 @@ impl PreExec {
             leave_session_keyring();
             set_thread_groups(groups)?;
             set_thread_gid(*gid)?;
-            // The saved id stays root until the start of the program replaces it. Until then this process can share the supervisor's
-            // memory, so the user must not be able to trace it, whatever `fs.suid_dumpable` says.
+            // Keep root as the saved user id until `exec` replaces it. This prevents the user from tracing this process, whatever
+            // `fs.suid_dumpable` says. That matters because the process may share the supervisor's memory until `exec`.
             set_thread_res_uid(*uid, *uid, None)?;
-            // The kernel does this by itself only when the saved id changes, too.
+            // Clear the ambient capabilities explicitly. The kernel clears them automatically only if the saved user id changes too.
             clear_ambient_capability_set()?;
             // Drop the permitted capabilities too. Otherwise a program would get its file capabilities even under `NoNewPrivileges`.
             let mut sets = capabilities(None)?;
             sets.permitted = sets.effective;
             set_capabilities(None, sets)?;
-            // The change of user has reset this for the shared memory, which can hold the secrets of earlier runs.
+            // Disable core dumps and tracing again, because switching user has reset the dumpable flag. This process's memory is shared
+            // with the supervisor, and can hold secrets from earlier runs.
             set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         }
         fork::unblock_signals()?;
-        // After the change of user, so that the user's access rights apply.
+        // Enter the working directory after switching user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
         // Set the parent-death signal after the change of user, which would reset it.
         if let Some(parent) = self.parent {
             set_parent_process_death_signal(Some(Signal::KILL))?;
-            // The parent may have died before the call.
+            // Check that the parent did not die before the parent-death signal was set.
             if getppid() != Some(parent) {
                 return Err(rustix::io::Errno::SRCH.into());
             }
@@ -146,11 +148,11 @@ impl PreExec {
 
 /// Gives this process a session keyring of its own. Otherwise all commands would share the keyring of the worker's service.
 fn leave_session_keyring() {
-    // SAFETY: the call reads no memory without a name. It fails where keyrings are disabled, as in containers.
+    // SAFETY: the keyring name is a null pointer, so the call reads no memory. It just fails where keyrings are disabled, as in containers.
     unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
 }
 
-/// Changes to the last of the folders that this process may enter.
+/// Tries `dirs` from last to first, and changes to the first folder that this process may enter.
 fn enter_working_dir(dirs: &[CString]) -> io::Result<()> {
     let mut entered = Ok(());
     for dir in dirs.iter().rev() {
@@ -184,7 +186,8 @@ fn apply_limits(limits: Limits) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets a resource limit, capped at this process's own hard limit. Only root could exceed that, and should not.
+/// Sets a resource limit, capped at this process's own hard limit. The cap also applies to root, although the kernel would let root raise
+/// the limit.
 fn set_capped_rlimit(resource: Resource, soft: u64, hard: u64) -> io::Result<()> {
     let max = getrlimit(resource).maximum.unwrap_or(u64::MAX);
     let limit = Rlimit { current: Some(soft.min(max)), maximum: Some(hard.min(max)) };

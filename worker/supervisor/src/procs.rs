@@ -38,7 +38,7 @@ impl ProcessStat {
         })
     }
 
-    /// Returns the name of the process's program, limited to letters, digits and a few other characters. The process may have changed it.
+    /// Returns the process's name. Keeps only letters, digits and a few other characters, because a process can set its own name.
     pub fn name(&self) -> String {
         let name = fs::read_to_string(format!("/proc/{}/comm", self.pid)).unwrap_or_default();
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "-_.:/+".contains(*c);
@@ -46,7 +46,7 @@ impl ProcessStat {
         if name.is_empty() { "?".to_owned() } else { name }
     }
 
-    /// Sends a signal to this process, but not to another one that has reused its id. A process that has ended is not an error.
+    /// Sends a signal to this process, but not to another process that has reused its id. A process that has ended is not an error.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         let Some(pid) = Pid::from_raw(self.pid).filter(|pid| !pid.is_init()) else {
             return Ok(());
@@ -61,14 +61,14 @@ impl ProcessStat {
                 _ => Ok(()),
             },
             Err(rustix::io::Errno::SRCH) => Ok(()),
-            // The kernel has no pidfds. The id was read a moment ago, so reuse is unlikely.
+            // Fall back to `kill` if the kernel has no pidfds. The process id was read a moment ago, so it is unlikely to have been reused.
             Err(_) => ignore_missing(rustix::process::kill_process(pid, signal)),
         }
     }
 }
 
-/// Returns the processes listed in `proc`, highest id first, because young processes change the most. Each is read when the iterator
-/// reaches it.
+/// Returns the processes listed in `proc`, highest id first, because young processes change the most. Each process's status is read only
+/// when the iterator reaches it.
 pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = ProcessStat> + '_> {
     let mut pids: Vec<i32> = Vec::new();
     for entry in fs::read_dir(proc)? {

@@ -1,11 +1,13 @@
-//! A request to a supervisor: one byte with the open files for a process, and then its [description](crate::ProcessSpec).
+//! Start requests from the worker to a supervisor. A request is one byte that carries the file descriptors for the new process, followed by
+//! the process's [description](crate::ProcessSpec).
 //!
-//! Orders are text, and the first byte of a request is not. This is how a supervisor skips orders that came too late for its previous run.
+//! Other messages, such as stop commands, are text, but the first byte of a request is 0 or 1. So a supervisor can recognize and skip
+//! messages that arrived too late for its previous run.
 //!
-//! **Requests that are lost.** A supervisor reads the whole description before it does anything. If it ends before that, or the fork server
-//! dies before it has forked it, the worker's end of the socket is *reset*, because bytes in it were not read. Then the worker sends the
-//! request to a new supervisor. If the socket closes in another way, the process may have started. This is why the worker writes nothing
-//! after the description until it hears of the start.
+//! **Lost requests.** A supervisor reads the whole description before it does anything. If the supervisor exits earlier, or the fork server
+//! dies before forking it, unread bytes remain in the socket. The worker then gets a connection *reset*, and sends the request to a new
+//! supervisor. If the socket closes in any other way, the process may have started. The worker writes nothing after the description until
+//! the start is confirmed, so that a reset always means an unread description.
 
 use rustix::io::retry_on_intr;
 use rustix::net::{
@@ -17,24 +19,25 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
-/// Files in a request: those of [`Files`].
+/// Maximum number of file descriptors in a request: one for each field of [`Files`].
 const FILES_MAX: usize = 3;
-/// Flag in the first byte of a request: an input comes with it, in addition to the output.
+/// Flag in the first byte of a request. It says that the request includes a file descriptor for standard input.
 const HAS_INPUT: u8 = 1;
 
-/// Open files for a process.
+/// The file descriptors that a supervisor needs to start a process.
 #[derive(Clone, Copy, Debug)]
 pub struct Files<F> {
     /// The [`AttemptFile`](crate::AttemptFile), locked.
     pub attempt: F,
-    /// Gets a copy of standard output and errors, in their order.
+    /// The pipe through which the worker receives the process's stdout and stderr, in the order written.
     pub output: F,
-    /// Standard input. `None`: it is empty.
+    /// Standard input. If this is `None`, the input is empty.
     pub input: Option<F>,
 }
 
 impl Files<OwnedFd> {
-    /// Returns the files for a process, or `None` if they do not form a request.
+    /// Sorts the received file descriptors into their fields. Returns `None` if their number does not match `what`, the request's first
+    /// byte.
     pub(crate) fn unpack(what: u8, files: Vec<OwnedFd>) -> Option<Self> {
         let mut files = files.into_iter();
         let (attempt, output) = (files.next()?, files.next()?);
@@ -43,16 +46,16 @@ impl Files<OwnedFd> {
     }
 }
 
-/// Whether a byte belongs to an order, and does not begin a request.
+/// Whether a byte is part of a text message, such as a stop command, rather than the first byte of a start request.
 pub(crate) fn is_order(byte: u8) -> bool {
     byte > HAS_INPUT
 }
 
-/// Asks an idle supervisor to start the process of a [`ProcessSpec`](crate::ProcessSpec), given in its encoded form. Does not block.
-/// Returns how much of the description fitted into the socket: the caller writes the rest.
+/// Asks an idle supervisor to start a process. `description` is an encoded [`ProcessSpec`](crate::ProcessSpec). Does not block. Returns how
+/// many bytes of the description were sent, and the caller must write the rest.
 ///
 /// # Errors
-/// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the supervisor has ended. After any error, nothing is started.
+/// Fails with [`BrokenPipe`](io::ErrorKind::BrokenPipe) if the supervisor has exited. After any error, no process is started.
 pub fn send_request(supervisor: impl AsFd, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<usize> {
     let what = u8::from(files.input.is_some()) * HAS_INPUT;
     let mut all = vec![files.attempt, files.output];
@@ -60,7 +63,8 @@ pub fn send_request(supervisor: impl AsFd, description: &[u8], files: &Files<Bor
     send(supervisor, what, &all, description)
 }
 
-/// Sends a byte with files, and as much of `more` as fits. Returns how much that is.
+/// Sends the byte `what` with file descriptors attached, followed by as much of `more` as fits into the socket's buffer. Returns how many
+/// bytes of `more` were sent.
 pub(crate) fn send(to: impl AsFd, what: u8, files: &[BorrowedFd<'_>], more: &[u8]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -70,7 +74,7 @@ pub(crate) fn send(to: impl AsFd, what: u8, files: &[BorrowedFd<'_>], more: &[u8
     Ok(sent.saturating_sub(1))
 }
 
-/// Waits for a byte, and returns it with its files. Returns `None` if the other end is closed.
+/// Waits for one byte, and returns it with any attached file descriptors. Returns `None` if the other end has closed the socket.
 pub(crate) fn receive(from: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
     let mut what = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];

@@ -1,4 +1,5 @@
-//! The file to which a command writes its result. The supervisor masks secrets in it, because a worker that adopts the command has none.
+//! The file to which a command writes its result. The supervisor masks secrets in it, because a worker that adopts the command after a
+//! restart no longer knows the secrets.
 
 use crate::{ProcessSpec, SecretRedactor};
 use rustix::fs::{Mode, OFlags};
@@ -7,15 +8,17 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Environment variable with the path of the file.
+/// Environment variable that tells a command the path of its result file.
 pub const RESULT_VARIABLE: &str = "SCHED_RESULT";
-/// More than a result may have. The worker refuses a larger file.
+/// Maximum size of a result file in which secrets are masked. A larger file needs no masking, because it exceeds the size limit for results
+/// and the worker rejects it.
 const MASKED_BYTES_MAX: usize = 64 * 1024;
 
-/// Opens a result, and reads at most one byte more than `bytes_max`.
+/// Opens a result file, and reads at most `bytes_max + 1` bytes.
 ///
 /// # Errors
-/// It cannot be opened, or the command has put something else in its place: a link to a file of others, or a pipe that would block.
+/// Fails if the file cannot be opened, or is not a regular file. The command could have replaced it with a link to another user's file, or
+/// with a pipe that would block.
 pub fn read_result(path: &Path, is_writable: bool, bytes_max: usize) -> io::Result<(File, Vec<u8>)> {
     let access = if is_writable { OFlags::RDWR } else { OFlags::RDONLY };
     let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -28,7 +31,7 @@ pub fn read_result(path: &Path, is_writable: bool, bytes_max: usize) -> io::Resu
     Ok((file, bytes))
 }
 
-/// Replaces the secrets of a process in its result.
+/// Masks a command's secrets in its result file.
 pub(crate) fn mask_result(spec: &ProcessSpec) -> io::Result<()> {
     let variable = spec.env.iter().rfind(|(name, _)| name == RESULT_VARIABLE);
     let Some((_, path)) = variable.filter(|_| !spec.secrets.is_empty()) else {

@@ -1,8 +1,8 @@
-//! One run of a [supervisor](crate::supervisor).
+//! How a [supervisor](crate::supervisor) starts and monitors one run.
 //!
 //! A single thread waits for the first of four events: a process of the tree has ended, there is output, the worker gives an order, or a
-//! deadline has come. The run is over when the kernel reports that the supervisor has no children, because then no process is left and none
-//! can appear. It is also over when only killed processes are left, and stay for [`KILLED_WAIT_MAX`].
+//! deadline has come. The run is over when the kernel reports that the supervisor has no children, because then no process is left that
+//! could fork. The run is also over if all remaining processes were killed, but have not disappeared within [`KILLED_WAIT_MAX`].
 //!
 //! When the worker's socket closes, the run continues, and the supervisor takes its orders from the [attempt file](crate::AttemptFile).
 
@@ -33,15 +33,18 @@ use std::time::Duration;
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended, so deadlines may pass unnoticed.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
-/// First and maximum time between two rounds of killing.
+/// Initial and maximum delay between rounds of SIGKILL. The delay doubles after each round.
 const KILL_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
-/// Time for killed processes to disappear. A debugger or a broken mount can keep them for ever, but they run no code again.
+/// How long to wait for killed processes to disappear. A debugger or a broken mount can keep them in existence for ever. Giving up is safe,
+/// because they will never run code again.
 const KILLED_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Bytes of orders that are read at a time: enough to reach the newest lease renewal after a long stall.
+/// Maximum number of bytes to read from the worker's socket at once. This is enough to reach the newest lease renewal, even if many
+/// messages have piled up during a stall.
 const ORDERS_BYTES_MAX: usize = 8 * 1024;
-/// Processes whose status is collected at a time. Processes that end faster than that must not keep the supervisor from killing.
+/// Maximum number of children to reap in one batch. Without a limit, a constant stream of exiting processes could keep the supervisor from
+/// ever killing the run.
 const REAP_BATCH_MAX: usize = 1000;
-/// Size of what a signal file returns for one signal.
+/// Size of the record that a signalfd returns for one signal.
 const SIGNAL_BYTES: usize = 128;
 
 /// Sends a line to the worker. Errors are ignored, because the worker may be dead.
@@ -49,11 +52,13 @@ pub(crate) fn send(mut worker: &UnixStream, message: &str) {
     let _ = worker.write_all(format!("{message}\n").as_bytes());
 }
 
-/// Supervises a process until it and all its descendants have ended, or the remaining ones may stay. Returns whether this process can
-/// serve another run. It must be a subreaper without children. `ends` is readable when a child has ended.
+/// Starts a process, and supervises it until it and all its descendants have ended. With `keep_processes`, descendants may be left running.
+/// Returns whether this supervisor can serve another run.
+///
+/// The calling process must be a subreaper, and must have no children. `ends` becomes readable when a child has ended.
 ///
 /// # Errors
-/// The process was not started.
+/// Fails if the process could not be started.
 pub(crate) fn supervise(
     spec: &ProcessSpec,
     files: Files<OwnedFd>,
@@ -74,11 +79,11 @@ pub(crate) fn supervise(
             leaf.remove();
         }
     })?;
-    // With this id, a worker can kill the process group if the supervisor is killed.
+    // Store the process id, so that a worker can kill the process group if this supervisor is killed.
     let _ = file.set_process_id(main);
     send(worker, &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()));
     let limit = spec.time_limit.map(|limit| started + limit);
-    // The time limit also ends a start that hangs.
+    // Check whether the time limit expired while the process was starting. The limit also applies to a process that hangs during startup.
     let is_late = limit.is_some_and(|limit| limit <= clock::time_since_boot());
     let watch = TreeMonitor {
         spec,
@@ -106,7 +111,8 @@ pub(crate) fn supervise(
     Ok(watch.run() && session.is_none())
 }
 
-/// Opens the user's session, starts the process, and closes the supervisor's copies of its files.
+/// Opens the user's PAM session if `spec` asks for it, and starts the process. Then closes the supervisor's copies of the process's input
+/// and output.
 fn start(
     spec: &ProcessSpec,
     input: Option<OwnedFd>,
@@ -122,10 +128,11 @@ fn start(
         defaults = session.insert(Session::open(login, worker)?).environment()?;
     }
     if spec.starts_by.is_some_and(|by| by <= clock::time_since_boot()) {
-        // The worker was suspended between its decision to start and now.
+        // Do not start, because the start deadline has passed. This happens if the worker was suspended after it decided to start the run.
         return Err(Errno::TIME.into());
     }
-    // Start nothing if the worker has died. Its successor may have looked before the record was written, and reported the attempt as lost.
+    // Start nothing if the worker has died. A restarted worker may have read the attempt file before the attempt's record was written to
+    // it, and may already have reported the attempt as lost.
     if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
         return Err(Errno::PIPE.into());
     }
@@ -138,7 +145,7 @@ fn start(
         None => None,
     };
     if let Some(user) = &spec.user {
-        // `/dev/stdout` opens the pipe again, which only its owner may do.
+        // Make the user the owner of the output pipe. Opening `/dev/stdout` reopens the pipe, and only its owner may do that.
         let _ = fchown(&output, Some(user.uid), None);
     }
     let birth = PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), mask, spec.limits)?;
@@ -152,17 +159,17 @@ fn start(
     started
 }
 
-/// When a run is ended without an order, as times since boot.
+/// The deadlines at which the supervisor stops a run on its own, measured since boot.
 #[derive(Clone, Copy)]
 struct Deadlines {
-    /// `None` if the process may run without contact to the leader.
+    /// The attempt's lease. It is `None` if the process may run without contact with the leader.
     lease: Option<Lease>,
-    /// End of the time limit.
+    /// Time at which the attempt's time limit expires.
     limit: Option<Duration>,
 }
 
 impl Deadlines {
-    /// Returns all deadlines with what is to be done then, the most urgent first.
+    /// Returns each deadline with the command to execute when it passes. The most urgent command comes first.
     fn all(self) -> impl Iterator<Item = (Duration, SupervisorCommand)> {
         let lease = self.lease.into_iter().flat_map(|lease| {
             [
@@ -187,38 +194,40 @@ struct TreeMonitor<'a> {
     worker: &'a UnixStream,
     /// Whether the worker that asked for the run is gone.
     is_orphan: bool,
-    /// Readable when a process of the tree has ended.
+    /// A file descriptor that becomes readable when one of the run's processes has ended.
     ends: BorrowedFd<'a>,
-    /// The run's own process.
+    /// The run's main process.
     main: Pid,
-    /// Whether a PAM session has changed this process.
+    /// Whether the run has a PAM session. A session changes the supervisor's own process, so the supervisor cannot be reused.
     has_session: bool,
     deadlines: Deadlines,
     /// Received bytes that do not form a complete line yet.
     inbox: Vec<u8>,
     reaper: Reaper,
-    /// Status of the run's own process, and when it ended.
+    /// Wait status and end time of the run's main process, once it has ended.
     ended: Option<(i32, Duration)>,
-    /// Why the run's own process was asked to end.
+    /// Why the run's main process was asked to stop.
     why: Option<StopReason>,
-    /// End of the grace time. From the first request to end on, no process may stay.
+    /// Time at which the grace period ends and SIGKILL is sent. The first stop request sets it. From then on, `keep_processes` no longer
+    /// applies.
     kill_at: Option<Duration>,
-    /// When the tree is killed again, and the pause before that. Absent until the first time.
+    /// Time of the next round of SIGKILL, and the current delay between rounds. It is `None` before the first round.
     killing: Option<(Duration, Duration)>,
-    /// Processes that the last round has killed.
+    /// Ids of the processes that got SIGKILL in the latest round.
     killed: BTreeSet<i32>,
-    /// When a round has last found a new process, or has failed.
+    /// Time of the latest SIGKILL round that either failed or found a new process to kill.
     last_new_kill: Duration,
-    /// Whether the killed processes have stayed for [`KILLED_WAIT_MAX`].
+    /// Whether killed processes still exist after [`KILLED_WAIT_MAX`].
     is_stuck: bool,
-    /// Names of processes that were killed after the run's own had ended by itself.
+    /// Names of the leftover processes that were killed after the main process had exited by itself.
     left: Vec<String>,
-    /// Whether killing has failed once.
+    /// Whether a round of SIGKILL has already failed. Only the first failure is reported.
     has_failed: bool,
 }
 
 impl TreeMonitor<'_> {
-    /// Returns `true` when no process is left, or `false` when the remaining ones may stay.
+    /// Monitors the run until it is over. Returns `true` if no process is left. Returns `false` if some processes are allowed to stay, or
+    /// do not disappear after SIGKILL.
     fn run(mut self) -> bool {
         loop {
             let is_empty = self.reap_children();
@@ -246,7 +255,7 @@ impl TreeMonitor<'_> {
         }
     }
 
-    /// Collects the status of processes that have ended. Returns whether none is left.
+    /// Reaps the children that have exited. Returns `true` if the supervisor has no children left.
     fn reap_children(&mut self) -> bool {
         for _ in 0..REAP_BATCH_MAX {
             match self.reaper.reap_child() {
@@ -255,14 +264,15 @@ impl TreeMonitor<'_> {
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => break,
-                // No children are left. This is the only error.
+                // The call fails only if no child processes are left.
                 Err(_) => return true,
             }
         }
         false
     }
 
-    /// Records the end in the attempt file, and then tells the worker, which may die before it has read that.
+    /// Records the run's end in the attempt file, and then reports it to the worker. The file comes first, because the worker may die
+    /// before it reads the report.
     fn finish(mut self, status: i32, at: Duration, is_empty: bool) {
         if let Some(leaf) = self.tree.cgroup() {
             leaf.kill_all();
@@ -278,25 +288,26 @@ impl TreeMonitor<'_> {
                 self.left.join(", ")
             ),
         });
-        // If it cannot be read, the worker fails the attempt.
+        // Ignore the error, because the worker fails the attempt anyway if the result file cannot be read.
         let _ = crate::result::mask_result(self.spec);
         let (cpu_ms, memory_bytes) = self.reaper.usage();
         let _ = self.file.set_usage(cpu_ms, memory_bytes);
-        // If these fail, a later worker reports an unknown outcome.
+        // Ignore write errors. If the stop reason and exit status are missing from the file, a worker that adopts the attempt reports an
+        // unknown outcome.
         let noted = self.why.map_or(Ok(()), |why| self.file.set_stop_reason(why));
         let _ = noted.and_then(|()| self.file.set_process_end(ProcessEnd::Exited(status), at));
         if self.is_orphan {
-            // No journal has the result yet, and the machine may be about to go down.
+            // Sync the file, because with the worker gone it holds the only copy of the result, and the machine may be shutting down.
             let _ = self.file.sync();
         }
         self.output.close();
         let why = self.why.map_or(String::new(), |why| format!(" {}", why as u64));
-        // One message wakes the worker only once.
+        // Send `ended` and `idle` in one write, so that the worker wakes up only once.
         let idle = if is_empty && !self.has_session { "\nidle" } else { "" };
         send(self.worker, &format!("ended {status}{why} used {cpu_ms} {memory_bytes}{idle}"));
     }
 
-    /// Does what is due.
+    /// Terminates or kills the run's processes if a deadline has passed.
     fn enforce_deadlines(&mut self, now: Duration) {
         if let Some(order) = self.deadlines.due_order(now) {
             self.execute_order(order);
@@ -316,7 +327,8 @@ impl TreeMonitor<'_> {
         later.fold(now + longest, Duration::min)
     }
 
-    /// Waits for the next event, and handles output and orders. What was due at `now` is done.
+    /// Waits for the next event or deadline, and handles output and messages from the worker. The caller must already have handled all
+    /// deadlines up to `now`.
     fn wait(&mut self, now: Duration) {
         let timeout = self.next_deadline(now).saturating_sub(clock::time_since_boot());
         let timeout = Timespec { tv_sec: timeout.as_secs().cast_signed(), tv_nsec: timeout.subsec_nanos().into() };
@@ -324,14 +336,15 @@ impl TreeMonitor<'_> {
         let mut files = [
             PollFd::from_borrowed_fd(self.ends, PollFlags::IN),
             self.output.poll_fd().unwrap_or_else(never),
-            // The socket of a dead worker is always readable.
+            // Do not poll a dead worker's socket, because it is always readable.
             if self.is_orphan { never() } else { PollFd::new(self.worker, PollFlags::IN) },
         ];
-        // An error is a signal or a lack of memory. Both pass, and the deadlines are checked meanwhile.
+        // Ignore errors. `poll` fails only because of a signal or a lack of memory. Both are temporary, and the main loop keeps checking
+        // the deadlines.
         let _ = poll(&mut files, Some(&timeout));
         let [has_ended, has_output, has_order] = files.map(|file| !file.revents().is_empty());
         if has_ended {
-            // One signal can stand for several processes, so it is taken before they are collected.
+            // Consume the SIGCHLD before reaping, so that no exit is missed. One signal can stand for several children.
             let _ = rustix::io::read(self.ends, &mut [0_u8; SIGNAL_BYTES]);
         }
         if has_output {
@@ -377,14 +390,14 @@ impl TreeMonitor<'_> {
         }
     }
 
-    /// Asks the processes to end only once, because many programs abort their cleanup on a second signal.
+    /// Carries out a terminate or kill command. Sends SIGTERM only once, because many programs abort their cleanup on a second signal.
     fn execute_order(&mut self, order: SupervisorCommand) {
         let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why)) = order else {
             return;
         };
         let is_first = self.kill_at.is_none();
         if is_first {
-            // A process that has ended by itself keeps its result.
+            // Reap first, so that a main process that has already exited keeps its own result and gets no stop reason.
             self.reap_children();
             self.why = self.why.or(self.ended.is_none().then_some(why));
             self.kill_at = Some(clock::time_since_boot() + self.spec.grace);
@@ -396,7 +409,7 @@ impl TreeMonitor<'_> {
         }
     }
 
-    /// Kills the tree, and does so again and again until no process is left.
+    /// Sends SIGKILL to all the run's processes, and schedules the next round. Rounds repeat until no process is left.
     fn kill(&mut self) {
         let pause = match self.killing {
             Some((_, pause)) => (pause * 2).min(KILL_INTERVALS.1),

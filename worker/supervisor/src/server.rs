@@ -5,10 +5,10 @@
 //!        -- requests, orders, lease ----------->
 //! ```
 //!
-//! It saves the start of a program for each supervisor. To load and link even a small one takes six times as long as a fork.
+//! Forking avoids executing a new program for each supervisor. Loading and linking even a small program takes six times as long as a fork.
 //!
 //! The server knows nothing about runs. Each supervisor reads its [requests](crate::send_request) from its own socket, so that a fault
-//! concerns one run only. No supervisor needs the server after its birth. If the server dies, the worker starts another one.
+//! concerns one run only. Once a supervisor is forked, it no longer needs the server. If the server dies, the worker starts a new server.
 
 use crate::request::{Files, receive, send, send_request};
 use crate::{PROGRAM, SUPERVISOR_ARG, container, fork, supervisor};
@@ -21,7 +21,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 
-/// The worker's end of a fork server. Dropping it ends the server, but no supervisor.
+/// The worker's handle to a fork server. Dropping it kills the server, but existing supervisors keep running.
 #[derive(Debug)]
 pub struct ForkServer {
     requests: UnixStream,
@@ -29,23 +29,23 @@ pub struct ForkServer {
 }
 
 impl ForkServer {
-    /// Starts a server in the folder `dir`.
+    /// Starts a fork server with `dir` as its working directory.
     ///
     /// # Errors
-    /// The program cannot be started.
+    /// Fails if the program cannot be started.
     pub fn start(program: &Path, dir: &Path) -> io::Result<Self> {
         let (requests, theirs) = UnixStream::pair()?;
         let process = supervisor_program(program, dir).stdin(OwnedFd::from(theirs)).spawn()?;
         Ok(Self { requests, process })
     }
 
-    /// Has a supervisor forked, and sends it its first [`send_request()`]. Returns the supervisor's socket, which does not block, and how
-    /// much of the description fitted into it: the caller writes the rest. `prepare` gets the socket before the server does, so that
-    /// nothing can fail afterwards.
+    /// Asks the server to fork a supervisor, and sends that supervisor its first request with [`send_request()`]. Returns the supervisor's
+    /// non-blocking socket, and how many bytes of the description were sent. The caller must write the rest. `prepare` converts the socket
+    /// before the fork is requested, so that no step can fail once the supervisor exists.
     ///
     /// # Errors
-    /// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the server has died. [`WouldBlock`](io::ErrorKind::WouldBlock): too many requests wait.
-    /// After any error, nothing is started.
+    /// Fails with [`BrokenPipe`](io::ErrorKind::BrokenPipe) if the server has died, and with [`WouldBlock`](io::ErrorKind::WouldBlock) if
+    /// too many requests are queued. After any error, no process is started.
     pub fn supervise<S>(
         &self,
         description: &[u8],
@@ -54,7 +54,7 @@ impl ForkServer {
     ) -> io::Result<(S, usize)> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
-        // Before there is a supervisor, so that it does not have to wait.
+        // Write the request before the supervisor is forked, so that the supervisor can read it without waiting.
         let taken = send_request(&ours, description, files)?;
         let ours = prepare(ours)?;
         send(&self.requests, 0, &[theirs.as_fd()], &[])?;
@@ -69,7 +69,7 @@ impl ForkServer {
 
 impl Drop for ForkServer {
     fn drop(&mut self) {
-        // If the status was collected elsewhere, the number can belong to another process by now.
+        // Kill the server only if it is still running. If other code has reaped it, its process id may now belong to another process.
         if let Ok(None) = self.process.try_wait() {
             let _ = self.process.kill();
             let _ = self.process.wait();
@@ -80,7 +80,7 @@ impl Drop for ForkServer {
 /// Returns the command that starts a fork server or the supervisor of a container, in the folder `dir`.
 pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    // With a process group of its own, it does not get the signals that a terminal sends to the worker.
+    // Give the new process its own process group, so that it does not get the signals that a terminal sends to the worker.
     command
         .arg0(PROGRAM)
         .arg(SUPERVISOR_ARG)
@@ -92,7 +92,7 @@ pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
     command
 }
 
-/// Main function of a process with the argument [`SUPERVISOR_ARG`]: serves a worker, or supervises a container.
+/// Entry point for a process that was started with [`SUPERVISOR_ARG`]. It runs as a worker's fork server, or as a container's supervisor.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
     if fork::block_signals().is_err() {
@@ -111,8 +111,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Forks a supervisor for each socket, until the worker has ended. Then it returns `None`. In each new process it returns what the
-/// supervisor needs: its socket, and the file of [`fork::watch_children`].
+/// Forks a supervisor for each socket that the worker sends. In the server, returns `None` once the worker has ended. In each forked child,
+/// returns the supervisor's socket and the signalfd from [`fork::watch_children`].
 fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
     fork::close_inherited_files();
     fork::reset_signal_actions();
@@ -121,7 +121,8 @@ fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
     fork::redirect_stdin_to_null()?;
     let ends = fork::watch_children()?;
     while let Some((_, mut files)) = receive(&requests)? {
-        // The worker of an invalid message sees that its description was not read.
+        // Drop a message that does not carry exactly one socket. The worker then gets a connection reset, which tells it that nothing was
+        // started.
         let Some(worker) = files.pop().filter(|_| files.is_empty()).map(UnixStream::from) else {
             continue;
         };

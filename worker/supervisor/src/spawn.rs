@@ -1,8 +1,8 @@
-//! Starts a program without a copy of this process, like `vfork`.
+//! Starts a program without copying this process's memory, like `vfork`.
 //!
-//! A fork copies the page tables, both processes then copy each page that they write, and the start of the program throws it all away. Here
-//! the new process borrows the memory of this one, which waits until the program has started. `posix_spawn` does the same, but it cannot
-//! change the user.
+//! A normal fork copies the page tables, and then each page that either process writes. `exec` discards all these copies. Here, the child
+//! shares the parent's memory, and the parent waits until the program has started. `posix_spawn` does the same, but it cannot change the
+//! user.
 #![allow(
     unsafe_code,
     reason = "a process that shares memory has no safe wrapper: see each block for what makes it safe"
@@ -20,30 +20,31 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 use std::{io, ptr};
 
-/// Stack of the new process, without the copy of the arguments that `execvp` makes for a script. The longest path needs 4 KiB of it.
+/// Base stack size for the new process. A path of maximum length takes 4 KiB of it. Extra space is added for the argument list, which
+/// `execvp` copies when it runs a script.
 const STACK_BYTES: usize = 64 * 1024;
-/// Longest time from the creation of a process to the start of its program. A home folder may have to be mounted first.
+/// Timeout from creating a process until its program starts. It is long because a home folder may have to be mounted first.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 unsafe extern "C" {
-    /// The environment of this process. `execvp` takes `PATH` from it, and passes it on.
+    /// The environment of this process. `execvp` reads `PATH` from it, and passes the whole environment to the new program.
     static mut environ: *const *const c_char;
 }
 
-/// Everything that the new process needs, because it must not allocate.
+/// The data that the new process uses before `exec`. It is prepared in advance, because that process must not allocate.
 struct SpawnContext<'a> {
-    /// Program and arguments, and a null pointer.
+    /// The program and its arguments, followed by a null pointer.
     argv: &'a [*const c_char],
     input: BorrowedFd<'a>,
     output: BorrowedFd<'a>,
     birth: &'a PreExec,
     timeout: Duration,
-    /// Set by the new process if its program has not started.
+    /// The new process stores the error here if it fails to start its program.
     error: Option<Errno>,
 }
 
-/// Starts the program of `spec` as a child of this process, which must have only one thread. `defaults` are variables that `spec` may
-/// replace. After an error, no child is left.
+/// Starts the program of `spec` as a child of this process, which must have only one thread. `defaults` are environment variables that
+/// `spec` may override. After an error, no child is left.
 pub(crate) fn spawn(
     spec: &ProcessSpec,
     defaults: &[(OsString, OsString)],
@@ -66,12 +67,13 @@ pub(crate) fn spawn(
         timeout: START_TIMEOUT.min(spec.time_limit.unwrap_or(START_TIMEOUT)),
         error: None,
     };
-    // The type has the alignment of a stack.
+    // Use `u128` elements to get the 16-byte alignment that a stack needs.
     let mut stack = Vec::<u128>::with_capacity((STACK_BYTES + size_of_val(&argv[..])) / size_of::<u128>());
     let top = stack.spare_capacity_mut().as_mut_ptr_range().end;
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: the only thread waits in `clone` until the new process no longer uses this memory. So `start`, `stack` and `env` outlive
-    // their use, and nothing else reads the environment while it is replaced. The new process has its own stack, files and signal actions.
+    // SAFETY: this process has only one thread, which waits in `clone` until the new process no longer uses this memory. So `start`,
+    // `stack` and `env` outlive their use, and nothing else reads the environment while it is replaced. The new process has its own stack,
+    // files and signal actions.
     let pid = unsafe {
         let own = environ;
         environ = env.as_ptr();
@@ -87,7 +89,7 @@ pub(crate) fn spawn(
     Ok(pid)
 }
 
-/// Returns the environment as `name=value`. The last value of a name counts.
+/// Returns the environment as `name=value` strings. If a name occurs more than once, its last value wins.
 fn build_env_strings<'a>(variables: impl Iterator<Item = &'a (OsString, OsString)>) -> io::Result<Vec<CString>> {
     let by_name: BTreeMap<_, _> = variables.map(|(name, value)| (name, value)).collect();
     let texts = by_name.iter().map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
@@ -98,18 +100,19 @@ fn null_terminated_pointers(texts: &[CString]) -> Vec<*const c_char> {
     texts.iter().map(|text| text.as_ptr()).chain([ptr::null()]).collect()
 }
 
-/// Main function of the new process. It can be killed at any moment, so it must not allocate or lock: the supervisor continues with the
-/// same memory.
+/// Entry point of the new process. It must not allocate or take locks. The process shares the supervisor's memory and can be killed at any
+/// moment, which would leave that memory inconsistent.
 extern "C" fn begin(start: *mut c_void) -> c_int {
-    // SAFETY: `spawn` passes its `Start`, and does not run while this process uses it.
+    // SAFETY: `spawn` passes a pointer to its `SpawnContext`, and is suspended while this process uses it.
     let start = unsafe { &mut *start.cast::<SpawnContext<'_>>() };
     let Err(error) = start.execute();
     start.error = Some(Errno::from_io_error(&error).unwrap_or(Errno::IO));
     libc::EXIT_FAILURE
 }
 
-/// Kills this process after a time, unless it has started a program: `execve` deletes such timers. The supervisor cannot enforce deadlines
-/// while it waits, and the user can stop the process or delay its access to files.
+/// Sets a timer that kills this process after `timeout`. A successful `execve` deletes the timer. The timer is needed because the
+/// supervisor is suspended until `execve` succeeds, and so cannot enforce deadlines. Meanwhile, the task's user could stop this process or
+/// stall its file access.
 fn kill_unless_started_within(timeout: Duration) {
     // SAFETY: zeros are valid for both structs, and the pointers outlive the calls. These are plain system calls, because older C libraries
     // allocate in `timer_create`.
@@ -128,17 +131,19 @@ fn kill_unless_started_within(timeout: Duration) {
 impl SpawnContext<'_> {
     fn execute(&self) -> io::Result<Infallible> {
         for (file, number) in [(self.input, 0), (self.output, 1), (self.output, 2)] {
-            // SAFETY: the table of files is a copy, and nothing in this process uses the standard files that are replaced.
+            // SAFETY: this process has its own copy of the file descriptor table. The call replaces one of the descriptors 0 to 2, which
+            // nothing in this process uses.
             if unsafe { libc::dup2(file.as_raw_fd(), number) } < 0 {
                 return Err(io::Error::last_os_error());
             }
         }
-        // SAFETY: the default action runs no code. Rust programs ignore this signal, and the new program would inherit that.
+        // SAFETY: the default action runs no handler code. SIGPIPE is reset because Rust programs ignore it, and the new program would
+        // inherit that.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
         kill_unless_started_within(self.timeout);
         self.birth.apply()?;
-        // SAFETY: the arguments and the environment are texts that end with a zero byte, in lists that end with a null pointer. The first
-        // argument exists. The C library searches `PATH` with buffers on the stack.
+        // SAFETY: the arguments and the environment are null-terminated arrays of C strings, and `argv[0]` exists. `execvp` does not
+        // allocate, because it searches `PATH` with buffers on the stack.
         unsafe { libc::execvp(self.argv[0], self.argv.as_ptr()) };
         Err(io::Error::last_os_error())
     }

@@ -16,11 +16,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Stands between the settings and the arguments of the process.
+/// In an encoded description, this separates the settings from the process's arguments.
 const ARGV_SEPARATOR: &str = "--";
-/// Length of the number at the beginning, which is that of all bytes after it.
+/// Size of the length prefix in an encoded description. The prefix counts all the bytes that follow it.
 const LENGTH_BYTES: usize = size_of::<u32>();
-/// Longest description. The system accepts less than 8 MiB of arguments and environment.
+/// Maximum size of an encoded process description. This is ample, because the kernel accepts less than 8 MiB of arguments and environment.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Description of a process and its supervision.
@@ -30,15 +30,15 @@ pub struct ProcessSpec {
     pub argv: Vec<String>,
     /// The whole environment of the process.
     pub env: Vec<(OsString, OsString)>,
-    /// Working directory: the last of these that the process may enter.
+    /// Candidates for the working directory. The process starts in the last candidate that it may enter.
     pub dirs: Vec<PathBuf>,
     /// User, if it differs from the supervisor's.
     pub user: Option<Credentials>,
     /// File mode creation mask, if it differs from the supervisor's.
     pub umask: Option<u32>,
-    /// A folder to enter before the change of user, who may not be able to reach it by its path.
+    /// A folder that the process enters before it switches user, because the new user may lack access to the parent folders.
     pub entry: Option<PathBuf>,
-    /// The session of the user. [`env`](Self::env) takes precedence over its variables.
+    /// The PAM session to open for the user. Variables in [`env`](Self::env) override the variables that the session sets.
     pub login: Option<Login>,
     /// Resource limits.
     pub limits: Limits,
@@ -48,23 +48,23 @@ pub struct ProcessSpec {
     pub time_limit: Option<Duration>,
     /// Time between SIGTERM and SIGKILL.
     pub grace: Duration,
-    /// Latest start, as time since boot.
+    /// Deadline for starting the process, as time since boot.
     pub starts_by: Option<Duration>,
     /// The attempt's lease. `None` if the process may run without contact to the leader.
     pub lease: Option<Lease>,
     /// Cgroup of the run.
     pub leaf: Option<RunCgroup>,
-    /// Record for the attempt file.
+    /// The worker's description of the attempt, which the supervisor writes to the attempt file unchanged.
     pub record: Vec<u8>,
-    /// Values to keep out of the output in the attempt file.
+    /// Secret values to mask before output is written to the attempt file.
     pub secrets: Vec<Vec<u8>>,
 }
 
 impl ProcessSpec {
-    /// Encodes the description: its length, and texts that end with a zero byte.
+    /// Encodes the description as a length prefix followed by zero-terminated strings.
     ///
     /// # Errors
-    /// A text contains a zero byte, or the description is too long.
+    /// Fails if a string contains a zero byte, or if the description is too long.
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; LENGTH_BYTES];
         for text in self.to_args() {
@@ -81,7 +81,7 @@ impl ProcessSpec {
         Ok(bytes)
     }
 
-    /// Reads a description to its end, and no further.
+    /// Reads exactly one encoded description, and leaves any later bytes unread.
     pub(crate) fn read(mut from: impl Read) -> io::Result<Self> {
         let mut length = [0; LENGTH_BYTES];
         from.read_exact(&mut length)?;
@@ -133,7 +133,8 @@ impl ProcessSpec {
         args
     }
 
-    /// Decodes what follows the length. Returns `None` if it does not match this version.
+    /// Decodes the bytes after the length prefix. Returns `None` if they are malformed, or contain a setting that this version does not
+    /// know.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut spec = Self::default();
         let (mut uid, mut gid, mut groups) = (None, None, Vec::new());

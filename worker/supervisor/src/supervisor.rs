@@ -1,10 +1,11 @@
-//! A supervisor: a process that serves one [run] after the other, over one socket.
+//! A supervisor is a process that handles one [run] at a time, and talks to the worker over one socket.
 //!
-//! When the kernel reports that no process of a run is left, the supervisor says `idle` and waits for the next request. In every other case
-//! it exits: a start has failed, the run had a PAM session, processes of the run may stay,
-//! no request comes, or the worker has closed the socket.
+//! When the kernel reports that no process of a run is left, the supervisor says `idle` and waits for the next request. It exits instead if
+//! the start failed, the run had a PAM session, or the run left processes behind. It also exits if no request arrives in time, or if the
+//! worker closes the socket.
 //!
-//! Its memory can still contain secrets of earlier runs, as the worker's does. Only root can read it, and it writes no core dump.
+//! Like the worker, a supervisor can still have secrets from earlier runs in memory. Only root can read that memory, and the supervisor
+//! writes no core dump.
 
 use crate::request::{Files, is_order, receive};
 use crate::run::{self, send};
@@ -16,25 +17,27 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
-/// Time for which an idle supervisor waits. Runs that come less often can afford a new one.
+/// How long an idle supervisor waits for another run before it exits. If runs are rarer than this, the cost of forking a new supervisor
+/// does not matter.
 const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
-/// Serves a worker. `ends` is readable when a child has ended.
+/// Entry point of a supervisor: handles start requests from `worker`. `ends` becomes readable when a child process has ended.
 pub(crate) fn main(worker: &UnixStream, ends: &OwnedFd) {
     if let Err(e) = serve(worker, ends) {
         report_start_failure(worker, &e);
     }
 }
 
-/// Tells the worker that its process was not started.
+/// Tells the worker that the requested process could not be started.
 pub(crate) fn report_start_failure(worker: &UnixStream, error: &io::Error) {
     let error = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
     send(worker, &format!("failed {error}"));
 }
 
-/// Returns an error only if the process of the last request has not started.
+/// Handles start requests one after the other. An error always means that the most recently requested process was not started.
 fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
-    // When the worker dies, the kernel sends SIGHUP to each group with a stopped process. That must not reach other supervisors.
+    // Give this supervisor its own process group. When the worker dies, the kernel sends SIGHUP to each orphaned group that contains a
+    // stopped process. In a shared group, that signal would reach the other supervisors too.
     setpgid(None, None)?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     while let Some(files) = next_request(worker) {
@@ -45,8 +48,8 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits for a request, and returns its files. Returns `None` if the supervisor is no longer needed, or the request is invalid. The worker
-/// then sees that its description was not read.
+/// Waits for a start request, and returns its file descriptors. Returns `None` if the supervisor is no longer needed, or if the request is
+/// invalid. A worker that has sent a request then gets a connection reset, which tells it that nothing was started.
 fn next_request(worker: &UnixStream) -> Option<Files<OwnedFd>> {
     loop {
         let mut socket = [PollFd::new(worker, PollFlags::IN)];

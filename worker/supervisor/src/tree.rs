@@ -1,6 +1,6 @@
 //! The process tree of a run: all descendants of its supervisor, and all processes in its cgroup.
 //!
-//! The tree is not stored. Each signal reads the process table again, because processes can fork at any time.
+//! The tree is not stored. The process table is read again whenever a signal is sent, because processes can fork at any time.
 
 use crate::cgroup::RunCgroup;
 use crate::procs::{ProcessStat, processes};
@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-/// Maximum number of remaining processes reported by name.
+/// Maximum number of leftover processes whose names are reported.
 pub(crate) const NAMES_MAX: usize = 8;
 
-/// Kills the current processes of a run from outside its supervisor.
+/// Kills a run's current processes without the help of its supervisor.
 ///
 /// # Errors
-/// The process table cannot be read, or a process cannot be signalled.
+/// Fails if the process table cannot be read, or if a process cannot be signalled.
 pub fn kill_processes_of(supervisor: Pid, leaf: Option<RunCgroup>) -> io::Result<()> {
     ProcessTree { supervisor, leaf }.kill().map(drop)
 }
@@ -28,7 +28,7 @@ pub(crate) struct ProcessTree {
 }
 
 impl ProcessTree {
-    /// Returns the tree below this process, which must be a subreaper.
+    /// Returns the tree of this process's descendants. This process must be a subreaper, so that it adopts orphaned descendants.
     pub(crate) fn new(leaf: Option<RunCgroup>) -> Self {
         Self { supervisor: getpid(), leaf }
     }
@@ -56,8 +56,8 @@ impl ProcessTree {
         children.take(NAMES_MAX).map(|stat| stat.name()).collect()
     }
 
-    /// Signals each descendant once. Direct children of the supervisor are signalled as soon as they are read, because they may belong to a
-    /// chain of processes that fork and exit faster than the table is read.
+    /// Signals each descendant once. A direct child of the supervisor is signalled as soon as it is found in `/proc`. It may belong to a
+    /// chain of processes that fork and exit faster than `/proc` can be scanned.
     fn signal(&self, signal: Signal) -> io::Result<BTreeSet<i32>> {
         let root = self.supervisor.as_raw_pid();
         let mut others: BTreeMap<i32, Vec<ProcessStat>> = BTreeMap::new();
@@ -73,7 +73,8 @@ impl ProcessTree {
         }
         let mut seen = BTreeSet::from([root]);
         while let Some(parent) = reached.pop() {
-            // Process ids reused while the table was read could form a cycle.
+            // Skip a process that was already visited. If process ids were reused while the table was read, the parent links could form a
+            // cycle.
             if !seen.insert(parent) {
                 continue;
             }

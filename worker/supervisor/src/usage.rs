@@ -1,4 +1,4 @@
-//! Processor time and memory of the processes of one run.
+//! Measures the CPU time and memory that one run's processes use.
 //!
 //! The kernel's totals for all children cannot be used, because a supervisor serves several runs.
 #![allow(unsafe_code, reason = "rustix has no `wait4`")]
@@ -7,7 +7,8 @@ use rustix::process::Pid;
 use std::io;
 use std::mem::MaybeUninit;
 
-/// Reaps the children of a run, and adds up what they have used. The figures of a child include the descendants that it has waited for.
+/// Reaps a run's child processes, and tracks their CPU time and peak memory. A child's usage includes the descendants that this child has
+/// reaped.
 #[derive(Default)]
 pub(crate) struct Reaper {
     cpu_us: u64,
@@ -15,13 +16,14 @@ pub(crate) struct Reaper {
 }
 
 impl Reaper {
-    /// Returns a child that has ended, with its status, or `None` if all still run.
+    /// Reaps one child that has exited, and returns its id and wait status. Returns `None` if all children are still running.
     ///
     /// # Errors
-    /// No child is left. The call does not block, so no signal interrupts it.
+    /// Fails only if no child is left. A signal cannot interrupt the call, because it does not block.
     pub(crate) fn reap_child(&mut self) -> io::Result<Option<(Pid, i32)>> {
         let (mut status, mut usage) = (0, MaybeUninit::<libc::rusage>::zeroed());
-        // SAFETY: both pointers are valid for the call. `rusage` consists of integers, so it is also valid if the call leaves the zeros.
+        // SAFETY: both pointers are valid for the call. `rusage` consists of integers, so the zeroed value is valid even if the call does
+        // not fill it in.
         let (pid, usage) = unsafe {
             let pid = libc::wait4(-1, &raw mut status, libc::WNOHANG, usage.as_mut_ptr());
             (pid, usage.assume_init())

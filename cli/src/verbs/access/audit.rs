@@ -12,10 +12,10 @@ use sched_client::{Client, ClientError, v1};
 use sched_document::request::InstantOrAge;
 use sched_proto::show::Instant;
 
-/// How long a node waits for a new line. Then it is asked again.
+/// How long a node waits for a new audit line before it replies. The client then repeats the request.
 const WAIT_MS: u32 = 30_000;
 
-/// A part of the log, and how far it was read.
+/// Reads one part of the audit log (cluster or tasks), and remembers its position.
 struct Reader {
     part: v1::AuditPart,
     from: u64,
@@ -74,7 +74,7 @@ pub(in crate::verbs) async fn audit(cluster: &CommandContext, args: &Audit) -> R
     lines.sort_by_key(|line| line.at_unix_ms);
     if args.follow {
         print_lines(cluster, lines)?;
-        // Follow both parts until the user stops the command.
+        // Follow both parts of the audit log until the user stops the command.
         try_join(follow(cluster, changes), follow(cluster, tasks)).await?;
         return Ok(());
     }
@@ -86,7 +86,7 @@ pub(in crate::verbs) async fn audit(cluster: &CommandContext, args: &Audit) -> R
     cluster.print(&lines[..], view::format_audit_table)
 }
 
-/// Prints new lines of a part as they come.
+/// Prints the new lines in one part of the audit log as they arrive.
 async fn follow(cluster: &CommandContext, mut part: Reader) -> Result<(), CliError> {
     loop {
         let lines = part.read_page(&cluster.client, PAGE_ITEMS, WAIT_MS).await?;
@@ -94,7 +94,8 @@ async fn follow(cluster: &CommandContext, mut part: Reader) -> Result<(), CliErr
     }
 }
 
-/// Prints lines one by one, so that a program can read them as they come: JSON without line breaks, or items of one list in YAML.
+/// Prints audit lines one by one, so that a program can process them as they arrive. In JSON, each audit line is a single line of output.
+/// In YAML, all audit lines form one list.
 fn print_lines(cluster: &CommandContext, lines: Vec<v1::AuditLine>) -> Result<(), CliError> {
     for line in lines {
         match cluster.global.output {

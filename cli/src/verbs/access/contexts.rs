@@ -1,4 +1,4 @@
-//! `context`: the clusters that the user has logged in to. Needs no cluster.
+//! `context`: manages the user's saved cluster logins, without contacting a cluster.
 
 use crate::args::GlobalOptions;
 use crate::args::access::ContextVerb;
@@ -59,7 +59,8 @@ fn find_context(file: &Path, name: &str) -> Result<ClusterLogin, CliError> {
     })
 }
 
-/// Checks that a login can be stored under this name. Done first, so that no one-time token is used up in vain.
+/// Checks that a login can be stored under this name. This check runs before logging in, so that a one-time token is not used up for a
+/// login that cannot be stored.
 pub(super) fn check_can_store_login(file: &Path, name: &str, cluster: Fingerprint) -> Result<(), CliError> {
     update(file, |_| {})?;
     match read(file)?.contexts.get(name) {
@@ -74,7 +75,7 @@ fn read(file: &Path) -> Result<SavedClusterLogins, CliError> {
     SavedClusterLogins::read(file).map_err(CliError::usage)
 }
 
-/// Changes the contexts.
+/// Applies `change` to the logins that are saved in `file`.
 pub(super) fn update(file: &Path, change: impl FnOnce(&mut SavedClusterLogins)) -> Result<(), CliError> {
     SavedClusterLogins::update(file, change).map_err(CliError::usage)
 }

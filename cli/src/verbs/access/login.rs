@@ -15,7 +15,7 @@ use std::path::Path;
 
 /// Limit for reading a token; no valid token is this long.
 const TOKEN_BYTES_MAX: usize = 1024;
-/// The node on this machine.
+/// Default address of a node on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 pub(in crate::verbs) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
@@ -43,7 +43,7 @@ pub(in crate::verbs) async fn log_in(global: &GlobalOptions, args: &Login) -> Re
     contexts::print_contexts(global, &file)
 }
 
-/// Returns the addresses to log in at; at least one.
+/// Returns the addresses of the nodes to log in to. The list is never empty.
 fn login_addresses(global: &GlobalOptions, args: &Login) -> Vec<String> {
     let given = if args.hosts.is_empty() { &global.endpoint } else { &args.hosts };
     let given = given.iter().map(|host| host.trim().to_owned());
@@ -54,11 +54,11 @@ fn login_addresses(global: &GlobalOptions, args: &Login) -> Vec<String> {
     hosts
 }
 
-/// Returns the host of an address, which names the context unless the user does.
+/// Returns the host part of `endpoint`. It becomes the name of the context, unless the user gives a name with `--context`.
 fn default_context_name(endpoint: &str) -> String {
     let host = endpoint.trim_start_matches("https://").trim_end_matches('/');
     let host = match host.rsplit_once(':') {
-        // An IPv6 address has colons, too.
+        // Strip only a real port. If `]` follows the last colon, that colon is part of an IPv6 address.
         Some((host, port)) if !port.contains(']') => host,
         _ => host,
     };
@@ -71,7 +71,7 @@ fn read_one_time_token() -> Result<Token, CliError> {
     token.map_err(CliError::usage)
 }
 
-/// Returns the credentials of a user who can read a node's data folder.
+/// Returns credentials based on the cluster key in a node's data folder.
 fn credentials_from_data_dir(folder: &Path) -> Result<Credentials, CliError> {
     let variable = |name: &str| match name {
         "SCHED_DATA_DIR" => Some(folder.as_os_str().to_owned()),
@@ -87,7 +87,7 @@ fn credentials_from_data_dir(folder: &Path) -> Result<Credentials, CliError> {
     }
 }
 
-/// Returns the name of the admin: as given, or as this machine knows the user.
+/// Returns the name for the admin token: the value of `--name`, or else the local user name.
 fn admin_name(args: &Login) -> Result<String, CliError> {
     let known = ["USER", "LOGNAME"].map(|name| env_var(name)?.into_string().ok());
     let name = match &args.name {
@@ -98,7 +98,7 @@ fn admin_name(args: &Login) -> Result<String, CliError> {
     Ok(name)
 }
 
-/// Returns the first name that is not empty. In containers, the user's name can be unknown.
+/// Returns the first name that is not empty. Fails if there is no such name, which can happen in a container.
 fn first_nonempty_name(mut names: impl Iterator<Item = String>) -> Result<String, CliError> {
     names.find(|name| !name.is_empty()).ok_or_else(|| {
         let problem = "--name: is needed, because neither USER nor LOGNAME is set; expected your name, for example ann";
@@ -127,7 +127,8 @@ async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientEr
     }
 }
 
-/// Returns a message with the user's name and role. If the user has no access to the namespace `default`, it says how to select another.
+/// Returns a message with the user's name and role. If the user has no access to the namespace `default`, the message also explains how to
+/// select another namespace.
 fn welcome_message(record: &v1::AccessToken) -> String {
     let who = format!("logged in as {}, with the role {}", record.name, record.role);
     let names = record.namespaces.as_ref().map(|list| &list.names[..]).unwrap_or_default();

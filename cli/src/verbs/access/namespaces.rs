@@ -1,4 +1,4 @@
-//! Verbs on the rules of namespaces.
+//! Verbs that manage the rules of namespaces.
 
 use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
@@ -43,7 +43,7 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
         let named = |name: &str| known.iter().find(|namespace| namespace.name == name);
         let own = named(&args.name);
         let generation = own.map_or(0, |own| own.generation);
-        // A namespace without rules of its own inherits those of `default`, so the change starts from them.
+        // If the namespace has no rules yet, apply the flags to the rules that it inherits from `default`.
         let rules_of = |namespace: &v1::Namespace| namespace.rules.clone().unwrap_or_default();
         let old = match (own, named(DEFAULT_NAMESPACE)) {
             (Some(own), _) => rules_of(own),
@@ -68,7 +68,7 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
     Ok(())
 }
 
-/// Warns of other namespaces that allow one of the same users.
+/// Prints a warning for each other namespace whose commands may run as the same user as this namespace's commands.
 fn warn_of_shared_users(name: &str, rules: &v1::NamespaceRules, known: &[v1::Namespace]) {
     let users = |rules: &v1::NamespaceRules| Some(rules_from_wire(rules.clone()).ok()?.users);
     for other in known.iter().filter(|other| other.name != name) {
@@ -82,7 +82,7 @@ fn warn_of_shared_users(name: &str, rules: &v1::NamespaceRules, known: &[v1::Nam
     }
 }
 
-/// Returns the rules with the values of the given flags. Rules without a flag keep their old values.
+/// Applies the given flags to the `old` rules, and returns the result. A rule keeps its old value if its flag was not given.
 fn apply_flags(args: &SetNamespace, old: v1::NamespaceRules) -> Result<v1::NamespaceRules, CliError> {
     Ok(v1::NamespaceRules {
         actions: parse_allow_list("--actions", &args.actions)?.unwrap_or(old.actions),

@@ -1,4 +1,4 @@
-//! Verbs on secrets.
+//! Verbs that manage secrets.
 
 use crate::args::access::{SecretVerb, SetSecret};
 use crate::error::CliError;

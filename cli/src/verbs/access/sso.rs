@@ -1,4 +1,5 @@
-//! Verbs on identity providers. A change reads the provider, and writes it back if its generation is still the same.
+//! Verbs that manage identity providers. To change a provider, a verb reads it and writes it back. The write succeeds only if the
+//! provider's generation (its change counter) is still the same.
 
 use super::tokens::read_grant;
 use crate::args::sso::{AllowPeople, People, SetProvider, SsoVerb};

@@ -1,4 +1,4 @@
-//! Verbs on access tokens.
+//! Verbs that manage access tokens.
 
 use crate::args::access::{CreateToken, Grant, RevokeToken, RoleArg, TokenVerb};
 use crate::args::value_name;
@@ -14,7 +14,7 @@ use std::num::NonZeroU32;
 const DAY_MS: u64 = 86_400_000;
 /// Lifetime of a token for a person or a program.
 pub(super) const PERSONAL_TOKEN_LIFETIME_MS: u64 = 90 * DAY_MS;
-/// Lifetime of a token that works once.
+/// Lifetime of a single-use token.
 const ONE_TIME_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
 pub(in crate::verbs) async fn run_token_command(cluster: &CommandContext, verb: &TokenVerb) -> Result<(), CliError> {
@@ -34,7 +34,8 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     // Make these calls first: if they failed after the token was created, the user would never see the token.
     let (trust, nodes) = (client.call(v1::GetTrustRequest {}).await?, client.confirmed_status().await?.nodes);
     let mut token = client.create_token(request).await?;
-    // While some nodes lack the newest key, only the fingerprint that this client knows fits all of them.
+    // Put the newest key's fingerprint into the token only if all nodes have that key. Until then, only the fingerprint that this client
+    // already uses works with every node.
     if trust.waiting_for.is_empty()
         && let Some(newest) = trust.keys.last().and_then(|key| key.fingerprint.parse().ok())
     {
@@ -70,7 +71,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     Ok(())
 }
 
-/// Reads the flags, checking all of them before anything is sent.
+/// Builds the request from the flags. It validates all flags, so that mistakes are reported before anything is sent.
 fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
     validate_names("name", [&args.name])?;
     for (flag, list) in [("--queues", &args.queues), ("--labels", &args.labels), ("--workers", &args.workers)] {
@@ -114,7 +115,7 @@ pub(super) fn read_grant(cluster: &CommandContext, grant: &Grant) -> Result<[Opt
     Ok([to_allow_list(&namespaces), to_allow_list(&grant.tasks)])
 }
 
-/// Reads a lifetime in milliseconds.
+/// Parses the value of `--expires`, and returns the lifetime in milliseconds.
 fn parse_lifetime(text: &str) -> Result<u64, CliError> {
     let ms = parse_duration_flag("--expires", text)?.as_millis() as u64;
     if (1..=DURATION_MS_MAX).contains(&ms) {
@@ -126,7 +127,7 @@ fn parse_lifetime(text: &str) -> Result<u64, CliError> {
     )))
 }
 
-/// Returns a list of names; without any, all are allowed.
+/// Converts names to an allow list. If `names` is empty, returns `None`, which allows every name.
 fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
     let names = names.to_vec();
     (!names.is_empty()).then_some(v1::AllowList { names })
@@ -167,7 +168,7 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
     }
 }
 
-/// Quotes a word as a shell needs it.
+/// Quotes a word for the shell, if necessary.
 pub(in crate::verbs) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
@@ -182,7 +183,7 @@ async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliE
     if let Some(name) = &args.name {
         validate_names("--name", [name])?;
         let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
-        // A person's tokens have different names if the address has changed.
+        // Also revoke the same person's other tokens. They have a different name if the person's mail address has changed.
         let named = tokens.iter().filter(|token| token.name == *name);
         let people: Vec<&String> = named.flat_map(|token| &token.person).chain([name]).collect();
         let is_meant = |token: &&v1::AccessToken| {

@@ -1,4 +1,4 @@
-//! Verbs on the cluster key.
+//! Verbs that manage the cluster key.
 
 use super::contexts;
 use crate::args::access::RotateClusterKeyArgs;
@@ -51,7 +51,7 @@ pub(in crate::verbs) async fn rotate_cluster_key(
     }
 }
 
-/// Gives the user's own contexts the new fingerprint.
+/// Replaces the old cluster fingerprint with the new fingerprint in the user's saved logins.
 fn update_context_fingerprints(old: Fingerprint, new: Fingerprint) -> Result<(), CliError> {
     contexts::update(&contexts::contexts_path()?, |contexts| {
         let of_cluster = contexts.contexts.values_mut().filter(|context| context.token.cluster == old);

@@ -11,13 +11,14 @@ use sched_trust::{Secret, Token};
 use std::time::Duration;
 
 impl Client {
-    /// Creates an access token and returns it. `token` has the name of its user, and its rights.
+    /// Creates an access token and returns it. The argument `token` gives the user name and the rights for the new token.
     ///
-    /// The secret is made here, and the cluster gets only its hash. So only the caller ever sees it, and the call can be repeated safely.
+    /// The client generates the secret and sends only its hash to the cluster, so only the caller ever sees the secret. Retrying the
+    /// request is safe, because a lost reply does not lose the secret.
     ///
     /// # Errors
     ///
-    /// When the rights make no sense, the caller is not an admin, or no node responds.
+    /// Fails if the rights are invalid, the caller is not an admin, or no node responds.
     pub async fn create_token(&self, token: v1::CreateTokenRequest) -> Result<Token, ClientError> {
         validate::validate_name("name", &token.name)?;
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
@@ -26,11 +27,11 @@ impl Client {
         Ok(Token::new(cluster, reply.id, secret))
     }
 
-    /// Exchanges the one-time token of this client for a personal one, and returns that with its record.
+    /// Exchanges this client's one-time token for a personal token. Returns the personal token and the cluster's record of it.
     ///
     /// # Errors
     ///
-    /// When the token was used already, has expired, or is not a one-time token, or no node responds.
+    /// Fails if the client's token was already used, has expired or is not a one-time token, or if no node responds.
     pub async fn log_in(&self) -> Result<(Token, v1::AccessToken), ClientError> {
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
         let request = v1::LoginRequest { request: None, secret_sha256: hash_secret(&secret), lifetime_ms: None };
@@ -39,12 +40,12 @@ impl Client {
         Ok((Token::new(cluster, record.id, secret), record))
     }
 
-    /// Sets all rules of a namespace, and returns its generation. With `generation`, the namespace must be at that generation; 0 means a
-    /// namespace without rules.
+    /// Sets all rules of a namespace, and returns its generation (version number). If `generation` is given, it must match the current
+    /// generation. A namespace without rules has generation 0.
     ///
     /// # Errors
     ///
-    /// When a rule is not acceptable, the namespace is at another generation, the caller is not an admin, or no node responds.
+    /// Fails if a rule is invalid, the generation does not match, the caller is not an admin, or no node responds.
     pub async fn set_namespace(
         &self,
         name: &str,
@@ -57,11 +58,12 @@ impl Client {
         Ok(reply.generation)
     }
 
-    /// Sets a secret, and returns its version. No call returns its value. http tasks may send it only to `hosts`, if there are any.
+    /// Sets a secret, and returns its version. The value cannot be read back through any call. If `hosts` names any hosts, HTTP tasks may
+    /// send the secret only to these hosts.
     ///
     /// # Errors
     ///
-    /// When the value is too large, the caller has no access to the namespace, or no node responds.
+    /// Fails if the value is too large, the caller has no access to the namespace, or no node responds.
     pub async fn set_secret(
         &self,
         namespace: &str,
@@ -81,18 +83,18 @@ impl Client {
         Ok(reply.version)
     }
 
-    /// Reads a page of the audit log, and waits for its first line as long as the request says.
+    /// Reads a page of the audit log. If there is no entry to return yet, this waits up to `request.wait_ms` for a new entry.
     ///
     /// # Errors
     ///
-    /// When the caller is not an admin, or no node responds.
+    /// Fails if the caller is not an admin, or no node responds.
     pub async fn audit(&self, request: v1::AuditRequest) -> Result<v1::AuditReply, ClientError> {
         let limits = CallLimits { poll: Duration::from_millis(request.wait_ms.into()), ..self.limits(Call::Audit) };
         self.call_within(limits, request).await
     }
 }
 
-/// Returns the hash of a secret, which the cluster stores.
+/// Returns the hash that the cluster stores in place of the secret.
 fn hash_secret(secret: &Secret) -> Bytes {
     Bytes::copy_from_slice(&secret.hash().0)
 }

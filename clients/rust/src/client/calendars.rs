@@ -9,16 +9,16 @@ use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use std::time::Duration;
 
-/// Time for a call that reads the source of a calendar: longer than the leader waits for it.
+/// Timeout for a call that makes the leader fetch a calendar from its source. It is longer than the leader's own timeout for fetching.
 const CALENDAR_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// Creates or replaces a calendar. With `generation`, the calendar must be at that generation; 0 means that it must not exist. The
-    /// leader reads the source of a calendar first.
+    /// Creates or replaces a calendar. If `generation` is given, it must match the calendar's current generation; 0 means that the calendar
+    /// must not exist yet. If the calendar has a source, the leader fetches the source first.
     ///
     /// # Errors
     ///
-    /// When the calendar is not acceptable, its source cannot be read, it is at another generation, there are too many, or no node
+    /// Fails if the calendar is invalid, its source cannot be read, the generation does not match, there are too many calendars, or no node
     /// responds.
     pub async fn set_calendar(
         &self,

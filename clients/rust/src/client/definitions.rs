@@ -8,12 +8,12 @@ use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
 impl Client {
-    /// Replaces a task's definition. `key` is the caller's own request id, in the task's namespace.
+    /// Replaces a task's definition. `key` is an optional request id that the caller chooses; it is scoped to the task's namespace.
     ///
     /// # Errors
     ///
-    /// When it is not acceptable (found here or by the cluster), there is no such task, it has ended, it is at another generation, or
-    /// no node responds.
+    /// Fails if the client or the cluster rejects the definition as invalid. Also fails if the task does not exist, has ended or has a
+    /// different generation, or if no node responds.
     pub async fn update(&self, update: Update, key: Option<&str>) -> Result<v1::TaskReply, ClientError> {
         let key = caller_request_key(&update.spec.namespace, key)?;
         validate::validate_task_spec(&update.spec, &Policy::default())?;
@@ -27,11 +27,11 @@ impl Client {
         self.call(request).await
     }
 
-    /// Changes settings of the cluster, and returns all of them. Settings in `unset` get their built-in values.
+    /// Changes settings of the cluster, and returns all settings. The settings named in `unset` are reset to their built-in values.
     ///
     /// # Errors
     ///
-    /// When a key is not known or a value not acceptable (found here or by the cluster), or no node responds.
+    /// Fails if the client or the cluster rejects an unknown key or an invalid value, or if no node responds.
     pub async fn set_config(
         &self,
         set: &[(String, String)],

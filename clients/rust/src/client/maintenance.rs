@@ -12,12 +12,12 @@ use tokio::time::Instant;
 use tonic::Status;
 
 impl Client {
-    /// Makes a backup, and returns the chunks of its file in order. The last one has the length of the file; without it, the file is not
-    /// complete.
+    /// Makes a backup, and streams the backup file in chunks. The last chunk states the length of the file. If that chunk does not arrive,
+    /// the file is incomplete.
     ///
     /// # Errors
     ///
-    /// When the caller is not an admin, a node is already making a backup, or no node responds.
+    /// Fails if the caller is not an admin, a node is already making a backup, or no node responds.
     pub async fn backup(
         &self,
         request: v1::BackupRequest,

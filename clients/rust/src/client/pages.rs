@@ -1,4 +1,4 @@
-//! Requests of browsers, which a proxy on this machine forwards.
+//! Forwards browser requests to a node, on behalf of a proxy that runs on this machine.
 
 use super::Client;
 use crate::error::{ClientError, NodeError};
@@ -11,18 +11,19 @@ use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-/// How long a node may take for an action on a thousand runs, with an election in between.
+/// Timeout for dashboard actions. It leaves enough time to act on a thousand runs, even if a leader election interrupts the action.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Client {
-    /// Sends a request to a node, with the caller's token, and returns the response as it comes. The address is a path with its query.
+    /// Sends an HTTP request to a node, with the caller's token, and returns the response unchanged. Only the path and query of the
+    /// request's URL are used.
     ///
-    /// The next node is asked while one does not reply. So a request may arrive twice, and must then take effect only once, as forms of the
-    /// dashboard do.
+    /// If a node does not respond, the request goes to the next node, so the cluster may receive it twice. The request must therefore be
+    /// idempotent, as the dashboard's forms are.
     ///
     /// # Errors
     ///
-    /// When no node responds. Any response of a node is a success here, whatever its status.
+    /// Fails if no node responds. Any response counts as a success, whatever its HTTP status.
     pub async fn forward(&self, request: &Request<Bytes>) -> Result<Response<Body>, ClientError> {
         let begun = Instant::now();
         let options = self.caller.options;
@@ -56,7 +57,7 @@ impl Client {
     }
 }
 
-/// Returns the request as it is sent to one node.
+/// Copies a browser's request into an HTTP/2 request for a node.
 fn to_node_request(request: &Request<Bytes>) -> Request<Body> {
     let mut copy = Request::new(Body::new(Full::new(request.body().clone())));
     *copy.version_mut() = Version::HTTP_2;

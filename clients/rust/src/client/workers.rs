@@ -16,11 +16,11 @@ impl Client {
         Ok(())
     }
 
-    /// Assigns runs to a worker again.
+    /// Lets a drained worker receive runs again.
     ///
     /// # Errors
     ///
-    /// When it has no session and is not drained, or no node responds.
+    /// Fails if the worker has no session and is not drained, or if no node responds.
     pub async fn undrain_worker(&self, worker: &str) -> Result<(), ClientError> {
         validate::validate_name("worker", worker)?;
         let worker = worker.to_owned();

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Time to wait for a dropped handler to end. One that blocks its thread is abandoned.
+/// Time to wait for a handler to end after it was aborted. A handler that still blocks its thread after this time is abandoned.
 const HANDLER_ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that executes a run.
@@ -24,7 +24,7 @@ pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, HandlerResult> +
 pub(super) struct HandlerTimeLimits {
     /// Time limit of the whole attempt.
     pub(super) time: Option<Duration>,
-    /// Time without a progress report.
+    /// Maximum time that may pass without a progress report.
     pub(super) progress: Option<Duration>,
     /// Time that the handler gets to end after it is asked to stop.
     pub(super) grace: Duration,
@@ -63,7 +63,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
     RunResult { output_tail, result, ..RunResult::new(verdict, started_at, clock::wall_time()) }
 }
 
-/// Returns the result of a handler's task; `None` if it was dropped.
+/// Converts the outcome of a handler's tokio task to a handler result. Returns `None` if the task was aborted.
 fn join_result_to_handler_result(
     ended: Result<HandlerResult, JoinError>,
     run: RunId,
@@ -80,7 +80,8 @@ fn join_result_to_handler_result(
     }
 }
 
-/// Completes when the handler's time is over: it was asked to stop, by a user or because of a limit, and the grace period has passed too.
+/// Waits until the handler must be aborted. That is the case once it has been asked to stop, by a user or because of a limit, and the grace
+/// period has passed.
 async fn wait_until_overdue(stopper: &StopRequester, output: &AttemptOutput, limits: HandlerTimeLimits) {
     let mut signal = stopper.signal();
     tokio::select! {
@@ -91,7 +92,7 @@ async fn wait_until_overdue(stopper: &StopRequester, output: &AttemptOutput, lim
     let _ = timeout(limits.grace, signal.wait_for_urgency(StopUrgency::Kill)).await;
 }
 
-/// Waits until a limit is reached. A limit beyond the clock's range is never reached.
+/// Waits until the time limit or the progress timeout is reached. A limit so large that it overflows the clock is never reached.
 async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> StopCause {
     let after = |start: Instant, limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
     let over_at = after(Instant::now(), limits.time);
@@ -103,7 +104,7 @@ async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> St
         sleep_until(next).await;
         match (limits.time, limits.progress) {
             (Some(limit), _) if over_at == Some(next) => return StopCause::TimeLimit(limit),
-            // A progress report in the meantime moves the deadline.
+            // Compute the deadline again, because a progress report during the sleep postpones it.
             (_, Some(limit)) if after(output.last_progress_at(), limits.progress) <= Some(next) => {
                 return StopCause::NoProgress(limit);
             }
@@ -112,7 +113,8 @@ async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> St
     }
 }
 
-/// Combines the handler's result with the cause of the stop request.
+/// Returns the attempt's verdict and result bytes. The verdict comes from the handler's return value. If the handler did not return, it
+/// comes from the cause of the stop request.
 fn decide_verdict(returned: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let verdict = match returned {
         Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result)),

@@ -10,7 +10,7 @@ type NodeCredentialsProvider = Arc<dyn Fn() -> (Token, Arc<NodeCertificate>) + S
 /// The credentials of a worker. They are read for each connection, because tokens and keys change.
 #[derive(Clone)]
 pub enum WorkerCredentials {
-    /// Credentials of a worker outside of a node: a token.
+    /// Credentials of a standalone worker, which authenticates with a token only.
     Alone(Credentials),
     /// Credentials of a node's own worker.
     Node(NodeCredentialsProvider),

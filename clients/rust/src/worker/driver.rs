@@ -1,4 +1,5 @@
-//! Connects an engine to the leader, the clock, and a host that carries out its commands. All workers are driven by this.
+//! The event loop that every worker runs. It connects the engine (the protocol's state machine) to the leader, to the clock, and to a host
+//! that executes the engine's commands.
 
 use super::link::{Connection, Dialer, OpenLeaderStream};
 use crate::clock::WorkerClock;
@@ -17,16 +18,17 @@ use tokio::time::{sleep, timeout};
 const BATCHED_EVENTS_MAX: usize = 1024;
 /// Longest sleep between two ticks. Timers stop while the machine is suspended, so a long sleep could miss a deadline of the engine.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
-/// Time for the leader to end the stream after a worker's last message.
+/// How long the worker waits, after its last message, for the leader to close the stream.
 const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Concurrent requests for output.
+/// Maximum number of output requests that are served at the same time.
 const OUTPUT_READS_MAX: usize = 64;
 /// Approximate size of the output in one message.
 const OUTPUT_BYTES_PER_MESSAGE: usize = 1024 * 1024;
 
-/// The worker's own machine: its journal, and its runs.
+/// The local side of a worker. It stores the journal and executes runs on behalf of the engine.
 pub trait WorkerHost: Send {
-    /// Executes a command of the engine. The driver handles the commands about the stream itself.
+    /// Executes a command from the engine. Commands that dial, open or close the leader's stream do not arrive here, because the driver
+    /// handles them.
     fn execute_command(&mut self, order: EngineCommand);
 
     /// Waits for the next event. Must be cancel-safe.
@@ -49,7 +51,7 @@ pub trait WorkerHost: Send {
     fn observe_engine(&mut self, _engine: &Engine) {}
 }
 
-/// Runs a worker until it has left. Dropping the future ends it like a crash.
+/// Runs a worker until it has shut down. Dropping the future stops the worker abruptly, as a crash would.
 pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, host: &mut impl WorkerHost) {
     let mut stream = Stream::Idle;
     let mut output = PendingOutput::default();
@@ -93,7 +95,7 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
         };
     }
     if let (Some(farewell), Stream::Open(link)) = (engine.final_shutdown_message(), stream) {
-        // A timeout is harmless: the session then ends when its lease expires.
+        // Ignore a timeout. If the leader misses the final message, the session still ends when its lease expires.
         let _ = timeout(STREAM_CLOSE_TIMEOUT, send_final_message(farewell, link)).await;
     }
 }
@@ -114,7 +116,7 @@ fn execute_commands(
             }
             EngineCommand::HangUp => {
                 *stream = Stream::Idle;
-                // Request ids are unique only within a stream.
+                // Discard pending output, because its request ids are valid only within the stream that has just closed.
                 *output = PendingOutput::default();
             }
             order => host.execute_command(order),
@@ -122,7 +124,7 @@ fn execute_commands(
     }
 }
 
-/// Sends all pending messages, as far as they fit into the queue. Returns whether it is full.
+/// Sends as many pending messages as fit into the send queue. Returns whether the queue is full.
 fn send_pending_messages(
     stream: &Stream,
     engine: &mut Engine,
@@ -148,7 +150,7 @@ fn send_pending_messages(
     false
 }
 
-/// Sends the last message and lets the leader end the stream. A stream that is dropped may lose its last message.
+/// Sends the last message, and waits for the leader to close the stream. Dropping the stream at once could lose that message.
 async fn send_final_message(farewell: pb::FromWorker, link: OpenLeaderStream) {
     let OpenLeaderStream { tx, mut rx } = link;
     if tx.send(farewell).await.is_ok() {
@@ -174,7 +176,7 @@ impl PendingOutput {
         self.chunks.push_back(output_error_chunk(&request, pb::OutputStatus::Busy, reason));
     }
 
-    /// Returns the chunks for the next message.
+    /// Removes and returns the output chunks for the next message to the leader.
     fn take(&mut self) -> Vec<pb::OutputChunk> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while bytes < OUTPUT_BYTES_PER_MESSAGE
@@ -187,7 +189,7 @@ impl PendingOutput {
     }
 }
 
-/// Returns the reply to a request for output that does not exist.
+/// Builds the error reply for an output request that cannot be served.
 pub fn output_error_chunk(request: &pb::OutputRequest, status: pb::OutputStatus, reason: String) -> pb::OutputChunk {
     pb::OutputChunk {
         request: request.request,

@@ -1,4 +1,4 @@
-//! The host of a remote worker: runs handlers, and has no files.
+//! The host of a remote worker. It runs the handlers, and keeps all its state in memory.
 
 use super::attempt::{self, Handler, HandlerTimeLimits};
 use super::driver::{WorkerHost, output_error_chunk};
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 /// Minimum interval between reports of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Outputs of ended attempts that are kept for readers.
+/// Maximum number of ended attempts whose output stays in memory for clients to read.
 const OUTPUTS_KEPT_MAX: usize = 64;
 
 /// An attempt whose handler runs, or has ended recently.
@@ -32,13 +32,13 @@ struct StartedAttempt {
     output: Arc<AttemptOutput>,
 }
 
-/// Runs the handlers of a remote worker, and keeps its journal and their output in memory.
+/// Runs the handlers of a remote worker. It keeps the worker's journal and the handlers' output in memory.
 pub(super) struct HandlerHost {
     handler: Handler,
     queues: BTreeSet<String>,
     grace: Duration,
     shutdown_timeout: Duration,
-    /// Ready when the worker is to leave.
+    /// Completes when the worker should shut down.
     leave: BoxFuture<'static, ()>,
     is_leaving: bool,
     journal: MemoryJournal,
@@ -79,7 +79,8 @@ impl HandlerHost {
         self.journal.journal()
     }
 
-    /// Starts the handler. A run that cannot be executed here fails, visibly, instead of going from worker to worker.
+    /// Starts the handler for a run. If this worker cannot execute the run, it reports a failure, so that the user sees the problem and the
+    /// run is not passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         let job = job_from_wire(run).map_err(|e| format!("this worker's version does not understand the run: {e}"));
         let job = job.and_then(|job| match &job.action {
@@ -156,7 +157,7 @@ impl WorkerHost for HandlerHost {
             return event;
         }
         tokio::select! {
-            // A task is aborted only when the worker itself ends.
+            // Join errors need no handling, because these tokio tasks are aborted only when the worker itself ends.
             Some(Ok((token, result))) = self.tasks.join_next() => self.finish_attempt(token, result),
             () = self.pending_progress.wait(self.progress_at) => {
                 self.progress_at = Instant::now() + PROGRESS_INTERVAL;

@@ -19,12 +19,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Longest wait of a reader for more output.
+/// Maximum time that a read request waits for more output.
 const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Largest chunk of output.
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
-/// One attempt of a run, as its handler sees it. Clones are the same attempt.
+/// One attempt of a run, as its handler sees it. Clones refer to the same attempt.
 #[derive(Clone, Debug)]
 pub struct Job {
     pub(super) info: Arc<JobInfo>,
@@ -46,16 +46,16 @@ impl Job {
         &self.info.action.queue
     }
 
-    /// Returns the payload as it was submitted; empty when there was none.
+    /// Returns the payload as it was submitted. The slice is empty if the task has no payload.
     pub fn payload(&self) -> &[u8] {
         &self.info.action.payload
     }
 
-    /// Reads the payload as JSON; none stands for `null`.
+    /// Parses the payload as JSON. An empty payload is parsed as `null`.
     ///
     /// # Errors
     ///
-    /// It is not JSON, or not of this shape. A handler that passes this on with `?` fails the attempt.
+    /// Fails if the payload is not JSON or does not match `T`. If a handler returns this error with `?`, the attempt fails.
     pub fn payload_as_json<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         match self.payload() {
             [] => serde_json::from_str("null"),
@@ -63,18 +63,18 @@ impl Job {
         }
     }
 
-    /// Returns the run: the same for all attempts, so that it serves as a key against doing the same work twice.
+    /// Returns the run's id. All attempts of a run share this id, so you can use it as an idempotency key.
     pub fn run_id(&self) -> RunId {
         self.info.job.run
     }
 
-    /// Returns which attempt of the run this is, from 1.
+    /// Returns the number of this attempt within its run. The first attempt is 1.
     pub fn attempt(&self) -> u32 {
         self.info.job.attempt_number
     }
 
-    /// Returns the attempt's token. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest token it has
-    /// seen can reject requests of attempts that were given up.
+    /// Returns the attempt's token, which can serve as a fencing token. A later attempt always has a greater token, even if it belongs to
+    /// another run. An external system can remember the greatest token it has seen, and so reject requests from abandoned attempts.
     pub fn token(&self) -> AttemptToken {
         self.info.job.token
     }
@@ -89,23 +89,25 @@ impl Job {
         self.info.job.task_name.as_deref()
     }
 
-    /// Returns the run's scheduled time, however late it started.
+    /// Returns the time for which the run was scheduled. The run may have started later.
     pub fn scheduled_at(&self) -> Timestamp {
         self.info.job.scheduled_at
     }
 
-    /// Returns when the task's time limit is over, if it has one: then the handler is asked to stop, and dropped after the worker's grace.
+    /// Returns the instant when the task's time limit expires, or `None` if there is no limit. At that instant, the handler is asked to
+    /// stop. The handler's future is dropped after the worker's grace period.
     pub fn deadline(&self) -> Option<Instant> {
         self.info.deadline
     }
 
-    /// Returns the longest time without [`progress`](Self::report_progress), if the task sets one. After it, the handler is asked to stop,
-    /// and dropped after the worker's grace. Log lines do not count as progress.
+    /// Returns how long the handler may go without reporting [`progress`](Self::report_progress), if the task sets such a timeout. When the
+    /// timeout expires, the handler is asked to stop, and it is dropped after the worker's grace period. Log lines do not count as
+    /// progress.
     pub fn progress_timeout(&self) -> Option<Duration> {
         self.info.action.progress_timeout_ms.map(Duration::from_millis)
     }
 
-    /// Returns the parameters of a manual trigger, or those of the upstream run.
+    /// Returns the run's parameters. They come from a manual trigger or from the upstream run.
     pub fn params(&self) -> &[(String, String)] {
         &self.info.job.params
     }
@@ -120,20 +122,22 @@ impl Job {
         self.info.job.follows
     }
 
-    /// Returns the trace to which the attempt belongs. Its text is the value of the header `traceparent`, for the handler's own spans and
-    /// calls.
+    /// Returns the attempt's trace context. Formatted as a string, it is a value for the `traceparent` header, which the handler can use in
+    /// its own spans and calls.
     pub fn trace(&self) -> Option<TraceContext> {
         self.info.job.trace
     }
 
-    /// Reports progress: `schedcli get` and `schedcli runs` show the newest, `schedcli logs` all.
+    /// Reports progress. `schedcli get` and `schedcli runs` show the newest report, and `schedcli logs` shows all reports.
     ///
-    /// It is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is cut to 100, the message to 4 KiB.
+    /// Calling this often is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is capped at 100, and
+    /// the message is truncated to 4 KiB.
     pub fn report_progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
         self.output.report_progress(percent.into(), message.into());
     }
 
-    /// Writes a line of output, for `schedcli logs`. The last 64 KiB are kept while it runs, the last 16 KiB with the run.
+    /// Writes a line of output, which `schedcli logs` shows. While the attempt runs, up to the last 64 KiB of output are kept. When it
+    /// ends, the last 16 KiB are stored with the run.
     pub fn log(&self, line: impl AsRef<str>) {
         self.output.log(line.as_ref());
     }
@@ -143,13 +147,15 @@ impl Job {
         self.stop.urgency() > StopUrgency::None
     }
 
-    /// Waits until the handler must stop, and returns the cause. A handler that needs to clean up waits for this alongside its work; it is
-    /// dropped when the worker's grace is over. A handler that blocks its thread cannot be dropped, and must check
-    /// [`is_stopped`](Self::is_stopped). If it does not, its attempt still ends, with the reason that it was left behind.
+    /// Waits until the handler is asked to stop, and returns the cause. A handler that needs to clean up should await this alongside its
+    /// work, because the handler is dropped when the worker's grace period ends.
+    ///
+    /// A handler that blocks its thread cannot be dropped, so it must check [`is_stopped`](Self::is_stopped). Otherwise its attempt ends
+    /// while the handler keeps running, and the reported reason says that the handler was left behind.
     pub async fn wait_for_stop_request(&self) -> StopCause {
         let mut stop = self.stop.clone();
         stop.wait_for_urgency(StopUrgency::Terminate).await;
-        // The cause is set together with the urgency, so the fallback is never used.
+        // The fallback is never used, because a stop request sets its cause and its urgency together.
         stop.cause().unwrap_or(StopCause::Cancelled)
     }
 }
@@ -157,7 +163,7 @@ impl Job {
 /// Result of a handler.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HandlerResult {
-    /// Success. The bytes are recorded with the run, at most 16 KiB.
+    /// Success, with a result of at most 16 KiB that is stored with the run.
     Done(Vec<u8>),
     /// Failure; the run is tried again if tries are left.
     Failed(String),
@@ -178,11 +184,11 @@ impl HandlerResult {
         HandlerResult::Done(Vec::new())
     }
 
-    /// Returns a success with this value as JSON.
+    /// Returns a success whose result is `value`, serialized as JSON.
     ///
     /// # Errors
     ///
-    /// The value cannot be written as JSON.
+    /// Fails if the value cannot be serialized.
     pub fn json(value: &impl Serialize) -> Result<Self, serde_json::Error> {
         Ok(HandlerResult::Done(serde_json::to_vec(value)?))
     }
@@ -193,7 +199,7 @@ impl HandlerResult {
     }
 }
 
-/// Return types of a handler: nothing, an [`HandlerResult`], or a `Result` of either, whose error fails the attempt.
+/// A type that a handler may return: `()`, a [`HandlerResult`], or a `Result` that wraps either type. An `Err` fails the attempt.
 pub trait IntoHandlerResult {
     /// Converts the handler's return value.
     fn into_handler_result(self) -> HandlerResult;
@@ -220,7 +226,7 @@ impl<T: IntoHandlerResult, E: fmt::Display> IntoHandlerResult for Result<T, E> {
     }
 }
 
-/// The attempts whose newest progress the leader has not heard.
+/// The attempts whose newest progress has not been sent to the leader yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingProgress {
     tokens: Mutex<BTreeSet<AttemptToken>>,
@@ -228,13 +234,13 @@ pub(super) struct PendingProgress {
 }
 
 impl PendingProgress {
-    /// Adds an attempt.
+    /// Marks an attempt as having unsent progress.
     pub(super) fn insert(&self, token: AttemptToken) {
         self.tokens.lock().insert(token);
         self.any.notify_one();
     }
 
-    /// Waits until some attempt has unsent progress and `until` has passed. Cancel-safe.
+    /// Waits until some attempt has unsent progress, and then sleeps until the instant `until`. Cancel-safe.
     pub(super) async fn wait(&self, until: Instant) {
         while self.tokens.lock().is_empty() {
             self.any.notified().await;
@@ -261,7 +267,7 @@ pub(super) struct AttemptOutput {
 #[derive(Debug)]
 struct AttemptOutputState {
     progress: Option<(Option<u32>, String)>,
-    /// Time of the last progress report; before the first one, the start of the attempt.
+    /// Time of the last progress report, or the attempt's start time if there has been no report yet.
     progressed_at: Instant,
     output: OutputBuffer,
 }
@@ -307,12 +313,12 @@ impl AttemptOutput {
         self.inner.lock().progress.clone()
     }
 
-    /// Returns the time of the last progress report; before the first one, the start of the attempt.
+    /// Returns the time of the last progress report, or the attempt's start time if there has been no report yet.
     pub(super) fn last_progress_at(&self) -> Instant {
         self.inner.lock().progressed_at
     }
 
-    /// Ends the output, and returns the part that is kept with the run.
+    /// Marks the output as complete, and returns its tail, which is stored with the run.
     pub(super) fn finish(&self) -> Vec<u8> {
         let tail = {
             let output = &mut self.inner.lock().output;
@@ -323,7 +329,7 @@ impl AttemptOutput {
         tail
     }
 
-    /// Reads a chunk of output. At the end of the current output, waits for more, as long as the reader wants.
+    /// Reads a chunk of output. If there is no output at the requested offset yet, this waits up to `request.wait_ms` for more.
     pub(super) async fn read(self: Arc<Self>, request: pb::OutputRequest, attempt_number: u32) -> pb::OutputChunk {
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
         let limit = match usize::try_from(request.limit).unwrap_or(usize::MAX) {

@@ -1,7 +1,7 @@
-//! The stream to a leader: dialled, opened with Hello, and then two queues of batches.
+//! The worker's stream to the leader. The worker connects and sends `Hello`. After that, batches of messages flow in both directions.
 //!
-//! A node may name a leader that the worker cannot reach, for example behind a load balancer. The worker then dials that node again, and
-//! asks it to pass the stream on. The engine does not notice.
+//! A node may redirect the worker to a leader that the worker cannot reach, for example because the nodes are behind a load balancer. The
+//! worker then dials the redirecting node again, and asks it to relay the stream. The engine does not notice the relay.
 
 use super::credentials::WorkerCredentials;
 use crate::endpoint::{BearerInterceptor, Service};
@@ -26,28 +26,28 @@ use tonic::{Code, Request};
 
 /// Timeout for connecting, name resolution included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for connecting to a leader that a node has named. It is short, because that node can relay the stream instead.
+/// Timeout for connecting to the leader after a redirect. It is short, because the redirecting node can relay the stream instead.
 const LEADER_HINT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time for which a named leader that did not reply is not dialled again.
+/// How long the worker uses a relay instead of dialling the leader, after a direct connection to the leader has timed out.
 const UNREACHABLE_LEADER_BACKOFF: Duration = Duration::from_secs(300);
-/// Addresses that are remembered; a cluster has few nodes.
+/// Maximum number of addresses whose failures the dialler remembers. This is ample, because a cluster has few nodes.
 const ADDRESSES_MAX: usize = 64;
 /// Timeout for the leader to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval and timeout of the HTTP/2 pings that detect a dead peer.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(4));
-/// Largest batch from a leader: many runs of 64 KiB each.
+/// Maximum size of a message from the leader. A message can carry many runs of up to 64 KiB each.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// HTTP/2 windows: a burst of runs must not wait for round trips.
+/// Size of the HTTP/2 flow control windows. They are large, so that a burst of runs does not wait for window updates.
 const HTTP2_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Batches that wait for the connection. Few, so that further messages are gathered into larger batches.
+/// Maximum number of batches that wait to be sent. It is small, so that further messages accumulate into larger batches.
 const SEND_QUEUE_CAPACITY: usize = 2;
 
 /// An open stream.
 pub struct OpenLeaderStream {
-    /// Batches to the leader. Dropping it ends the stream.
+    /// Sends batches to the leader. Dropping this sender ends the stream.
     pub tx: mpsc::Sender<pb::FromWorker>,
-    /// Batches from the leader; an error is the last.
+    /// Receives batches from the leader. The stream ends after an error.
     pub rx: BoxStream<'static, Result<pb::ToWorker, String>>,
 }
 
@@ -57,7 +57,8 @@ pub trait Connection: Send {
     fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>>;
 }
 
-/// How a leader is reached. Two steps, so that Hello is built, and contact counted, once the connection is established.
+/// Connects to a leader. Opening the stream is a separate step, so that the engine builds `Hello` and starts its contact timer only after
+/// the connection is established.
 pub trait Dialer: Send + Sync + 'static {
     /// Connects to a leader's client address, `host:port`. The name is resolved at each call.
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>>;
@@ -73,12 +74,13 @@ pub struct GrpcDialer {
 /// What the dialler remembers from earlier connections.
 #[derive(Default, Debug)]
 struct DialState {
-    /// The leader that the last redirect named, and the address from which it came. It stays until that address fails, because a worker
-    /// whose stream breaks dials the same leader first.
+    /// The last redirect, as (leader's address, redirecting node's address). If the leader is unreachable, the redirecting node serves as a
+    /// relay. After a broken stream, the worker dials the same leader first and may need that relay again, so the pair is kept until the
+    /// redirecting node fails.
     hint: Option<(String, String)>,
-    /// Named leaders that did not reply, and until when they are left alone.
+    /// Leader addresses that timed out after a redirect. The value is the time until which the address is not dialled directly.
     silent: BTreeMap<String, Instant>,
-    /// The last failure of each address since the last session.
+    /// The last failure reason for each address. The map is cleared when a session starts.
     failures: BTreeMap<String, String>,
 }
 
@@ -88,7 +90,8 @@ impl GrpcDialer {
         Self { credentials: credentials.into(), known: Arc::default() }
     }
 
-    /// Logs a failure, and returns its reason. The worker keeps dialling, so a repetition is not logged.
+    /// Logs a connection failure, and returns `reason`. The worker keeps dialling, so a failure is logged only if it differs from the
+    /// previous failure at that address.
     fn record_failure(&self, address: &str, what: &str, reason: String) -> String {
         let mut known = self.known.lock();
         known.hint.take_if(|(_, via)| via == address);
@@ -102,7 +105,8 @@ impl GrpcDialer {
         reason
     }
 
-    /// Connects to an address or, if it is a named leader that cannot be reached, to the node that named it.
+    /// Connects to `address`. If the address came from a redirect and is unreachable, this connects to the redirecting node instead, to use
+    /// it as a relay.
     async fn connect_or_relay(self, address: String) -> Result<GrpcConnection, String> {
         let (via, is_silent) = {
             let mut known = self.known.lock();
@@ -118,7 +122,8 @@ impl GrpcDialer {
             if let Ok(connected) = self.connect(address.clone(), LEADER_HINT_CONNECT_TIMEOUT).await {
                 return Ok(connected);
             }
-            // Remember only leaders that time out. A quick failure is cheap to repeat, and may only mean that the leader has just died.
+            // Mark the leader as unreachable only if connecting timed out. If connecting failed quickly, trying again is cheap, and the
+            // failure may only mean that the leader has just died.
             let silent = &mut self.known.lock().silent;
             if began.elapsed() >= LEADER_HINT_CONNECT_TIMEOUT && silent.len() < ADDRESSES_MAX {
                 silent.insert(address.clone(), began + UNREACHABLE_LEADER_BACKOFF);
@@ -157,7 +162,8 @@ impl GrpcDialer {
         }
     }
 
-    /// Notes a message that came from an address.
+    /// Updates the dialler's state from a message that `address` sent. A welcome clears the recorded failures, and a redirect is
+    /// remembered.
     fn observe_message(&self, address: &str, message: &pb::ToWorker) {
         if message.welcome.is_some() {
             self.known.lock().failures.clear();
@@ -182,7 +188,7 @@ struct GrpcConnection {
     service: Service,
     dialler: GrpcDialer,
     address: String,
-    /// Whether a follower is to pass the stream on.
+    /// Whether the connected node is asked to relay the stream to the leader.
     is_relayed: bool,
 }
 

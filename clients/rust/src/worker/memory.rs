@@ -1,8 +1,9 @@
-//! The journal of workers that have no files. Memory is enough, because a restarted process counts as a new worker.
+//! An in-memory journal, for workers that store nothing on disk. The journal need not survive a restart, because a restarted process counts
+//! as a new worker.
 
 use sched_engine::{AwaitedRecord, Event, JournalInfo, Record};
 
-/// A journal in memory. Its number is random.
+/// A journal in memory, with a random id.
 #[derive(Debug)]
 pub struct MemoryJournal {
     journal: JournalInfo,
@@ -37,12 +38,13 @@ impl MemoryJournal {
         self.written.extend(record.awaited_record());
     }
 
-    /// Begins again, as another worker.
+    /// Replaces the journal with an empty journal that has a new id, so that the cluster sees a new worker.
     pub fn reset_with_new_identity(&mut self) {
         *self = Self { is_renewed: true, ..Self::new() };
     }
 
-    /// Returns the event that confirms the pending writes or a renewal to the engine.
+    /// Returns the next event for the engine, if any. The event confirms that the journal was reset, or that the pending records were
+    /// written.
     pub fn take_event(&mut self) -> Option<Event> {
         if std::mem::take(&mut self.is_renewed) {
             return Some(Event::Renewed(self.journal()));

@@ -1,16 +1,16 @@
-//! Output of an attempt, in bounded memory: the newest bytes, and their offset.
+//! A bounded buffer for an attempt's output. It keeps the newest bytes, and tracks their offset in the whole output.
 
 use bytes::Bytes;
 
-/// Bytes kept of an attempt that runs.
+/// Maximum number of output bytes that are kept for a running attempt.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
-/// Longest line; the rest of it is cut off.
+/// Maximum length of a line. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 4 * 1024;
 
 /// The newest output of one attempt.
 #[derive(Debug, Default)]
 pub(super) struct OutputBuffer {
-    /// How many bytes were written and are no longer kept.
+    /// Number of output bytes that were written but have since been dropped.
     dropped: u64,
     kept: Vec<u8>,
     ended: bool,
@@ -45,12 +45,13 @@ impl OutputBuffer {
         self.ended = true;
     }
 
-    /// Returns the last bytes.
+    /// Returns the end of the output, at most `bytes` long.
     pub(super) fn tail(&self, bytes: usize) -> &[u8] {
         &self.kept[self.kept.len().saturating_sub(bytes)..]
     }
 
-    /// Returns the output from an offset on, or from the first kept byte after it.
+    /// Returns up to `limit` bytes of output, starting at `offset`. If the bytes there were already dropped, it starts at the oldest byte
+    /// that is still kept.
     pub(super) fn read(&self, offset: u64, limit: usize) -> OutputSlice {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);

@@ -1,4 +1,5 @@
-//! Stop signal for a started attempt: first a request, then a kill. The first cause is kept.
+//! The signal that stops a running attempt. It first asks the attempt to stop, and can then escalate to killing it. Only the cause of the
+//! first request is recorded.
 
 pub use sched_engine::{StopCause, StopUrgency};
 
@@ -26,7 +27,8 @@ impl StopRequester {
         StopSignal(self.0.subscribe())
     }
 
-    /// Raises the urgency; never lowers it. The first cause stays: later ones did not end the attempt.
+    /// Raises the urgency of the stop request, and never lowers it. Only the first cause is recorded, because that cause is why the attempt
+    /// ends.
     pub fn escalate(&self, urgency: StopUrgency, cause: StopCause) {
         self.0.send_if_modified(|order| {
             if urgency <= order.urgency {
@@ -54,12 +56,12 @@ impl StopSignal {
         self.0.borrow().urgency
     }
 
-    /// Returns why it was asked to stop, if it was.
+    /// Returns why the attempt was asked to stop, or `None` if it was not asked.
     pub fn cause(&self) -> Option<StopCause> {
         self.0.borrow().cause
     }
 
-    /// Waits for a stop request above this urgency. Cancel-safe.
+    /// Waits for a stop request that is more urgent than `urgency`. Cancel-safe.
     pub async fn wait_for_urgency_above(&mut self, urgency: StopUrgency) {
         match urgency {
             StopUrgency::None => self.wait_for_urgency(StopUrgency::Terminate).await,
@@ -71,7 +73,7 @@ impl StopSignal {
     /// Waits for a stop request of at least this urgency. Cancel-safe.
     pub async fn wait_for_urgency(&mut self, urgency: StopUrgency) {
         if self.0.wait_for(|order| order.urgency >= urgency).await.is_err() {
-            // All requesters are dropped, so no stop request can come any more.
+            // Wait forever, because all requesters are dropped and no stop request can arrive.
             pending::<()>().await;
         }
     }

@@ -5,14 +5,14 @@ import type { AnyJob, Backend, EnqueueOptions } from "../job.js";
 import { ClusterHandle } from "./handle.js";
 import { isTemporary, Transport, type TransportOptions } from "./transport.js";
 
-/** Size of a batch. It stays below the node's limits for a request: 1,000 tasks and 4 MiB. */
+/** Maximum size of a batch. It stays below the node's limits for a request, which are 1,000 tasks and 4 MiB. */
 const BATCH_TASKS_MAX = 500;
 const BATCH_BYTES_MAX = 1024 * 1024;
 /** Timeout for the first try of a batch. It is long, because an early retry would only add to the load of a slow cluster. */
 const BATCH_TRY_MS = 8000;
 
 export class ClusterBackend implements Backend {
-  // Private, so that a printed application shows no token.
+  // This field is private, so that logging an `App` does not reveal the token.
   readonly #options: TransportOptions;
   #transport: Transport | undefined;
 

@@ -1,13 +1,16 @@
 import { now } from "../duration.js";
 
-/** Size of the bucket. */
+/** Capacity of the token bucket that limits retries. */
 const TOKENS_MAX = 32;
-/** Tokens added each second: enough for a single call to keep retrying at its longest pause. */
+/** Tokens added each second. The rate is enough for a single call to keep retrying at the maximum backoff. */
 const TOKENS_PER_SECOND = 4;
-/** Tokens added by each successful call. With more than 1, the waiting calls return to a healthy cluster in waves that double. */
+/**
+ * Tokens added by each successful call. Each success pays for two retries, so after the cluster recovers, each wave of retries is twice as
+ * large as the last.
+ */
 const TOKENS_PER_ANSWER = 2;
 
-/** The retry budget that all calls of a client share, as a token bucket. A token pays for one more round of all nodes. */
+/** The retry budget that all calls of a client share, as a token bucket. One token allows a call to try every node once more. */
 export class RetryBudget {
   #tokens = TOKENS_MAX;
   #refilledAt = now();

@@ -1,7 +1,7 @@
-// Connections to one node. Only a server that has proved to belong to the token's cluster receives the token.
+// Connections to one node. The client sends its token only after the server has proved that it belongs to the token's cluster.
 //
-// The cluster's certificate comes from the node, over a connection that is not verified, and is recognized by the fingerprint in the token.
-// OpenSSL then accepts only servers that this certificate vouches for.
+// The client first downloads the cluster's certificate over an unverified connection, and checks it against the fingerprint in the token.
+// OpenSSL then uses this certificate as the only trust anchor.
 
 import type { ClientRequest, IncomingHttpHeaders } from "node:http";
 import { Agent, request, type RequestOptions } from "node:https";
@@ -16,15 +16,21 @@ const CLUSTER_NAME = "sched.internal";
 const ANSWER_BYTES_MAX = 400 * 1024 * 1024;
 /** Maximum number of TLS handshakes at once. They are expensive for a node, so a burst of calls is served sooner by reusing sockets. */
 const HANDSHAKES_MAX = 4;
-/** A timer that is this late shows that the process has stood still. The response may have arrived meanwhile. */
+/**
+ * If a request's timer fires this late, the process was stalled. The request then gets more time, because its response may have arrived
+ * during the stall.
+ */
 const STALL_MS = 250;
-/** OpenSSL's mark "trusted for servers". Without it, a chain must end at a self-signed certificate. */
+/**
+ * Bytes that mark a certificate as "trusted for servers" in OpenSSL. Without this mark, OpenSSL accepts only a self-signed certificate as a
+ * trust anchor.
+ */
 const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
 const VALIDITY = /(?<=\x30[\x1e\x20\x22])(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)/;
 
 export interface Request {
   method: string;
-  /** Below `/v1`. */
+  /** URL path, relative to `/v1`. */
   path: string;
   body?: string;
   idempotencyKey?: string;
@@ -40,7 +46,7 @@ export class Connection {
   readonly #options: RequestOptions;
   readonly #token: Token;
   readonly #agent: Promise<Agent>;
-  /** Requests that wait for a free socket, or for their turn to open one. */
+  /** Requests that wait for a free socket, or for their turn to open a new socket. */
   readonly #waiting = new Set<() => void>();
   #handshakes = 0;
   #isClosed = false;
@@ -55,7 +61,7 @@ export class Connection {
   async #createAgent(address: string, timeoutMs: number): Promise<Agent> {
     const unverified = { ...this.#options, path: "/trust", agent: new Agent({ rejectUnauthorized: false }) };
     const { text } = await exchange(request(unverified), undefined, timeoutMs, FILE_BYTES_MAX);
-    // After a change of the cluster key, a node sends several certificates.
+    // Select the certificate by its fingerprint, because a node sends several certificates after the cluster key has changed.
     const certificate = parseCertificates(text).find((certificate) => fingerprintOf(certificate) === this.#token.cluster);
     if (!certificate) {
       throw new Untrusted(
@@ -63,13 +69,13 @@ export class Connection {
           "or if the cluster has a new key, set SCHED_TRUST to its fingerprint",
       );
     }
-    // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED could turn the check off.
+    // Set `rejectUnauthorized` explicitly, so that `NODE_TLS_REJECT_UNAUTHORIZED` cannot turn off certificate verification.
     const secureContext = createSecureContext({ ca: toTrustAnchor(certificate) });
     const agent = new Agent({ secureContext, rejectUnauthorized: true, keepAlive: true, noDelay: true });
     return agent.on("free", () => this.#admit(agent));
   }
 
-  /** Starts waiting requests while a socket is free or another handshake is allowed. */
+  /** Starts queued requests, as long as a socket is free or another TLS handshake is allowed. */
   #admit(agent: Agent): void {
     for (const start of this.#waiting) {
       if (this.#handshakes >= HANDSHAKES_MAX && Object.keys(agent.freeSockets).length === 0) return;
@@ -94,14 +100,14 @@ export class Connection {
     return this.#token.text === token.text;
   }
 
-  /** Sends a request. It fails `timeoutMs` after it has got a socket, or at the time `until`. */
+  /** Sends a request. It times out `timeoutMs` after it gets a socket, or at the deadline `until`, whichever comes first. */
   async send({ method, path, body, idempotencyKey }: Request, timeoutMs: number, until: number): Promise<Answer> {
     const headers: Record<string, string> = { authorization: `Bearer ${this.#token.text}` };
     if (body !== undefined) headers["content-type"] = "application/json";
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
     const agent = await this.#agent;
-    // The request waits for a socket until earlier calls complete or one of them fails. This wait does not count towards `timeoutMs`:
-    // with only the rest of its time, the request would probably time out, and that destroys its socket.
+    // Queue the request until a socket is free or an earlier call fails. The time in the queue does not count towards `timeoutMs`.
+    // Otherwise the request would start with little time left and probably time out, which destroys its socket.
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
         if (this.#isClosed) return reject(new Error("another call to it has just failed"));
@@ -114,7 +120,7 @@ export class Connection {
     });
   }
 
-  /** Closes the idle sockets now, and the others after their responses. */
+  /** Closes the idle sockets now. Each busy socket closes after its response has arrived. */
   async close(): Promise<void> {
     this.#isClosed = true;
     const agent = await this.#agent.catch(() => undefined);
@@ -125,8 +131,9 @@ export class Connection {
 }
 
 /**
- * Returns the certificate in PEM, with the widest dates that fit into its bytes. The fingerprint alone decides whether it is trusted, but
- * one from a company's authority expires. OpenSSL checks the dates of a trust anchor, and not its signature.
+ * Returns the certificate in PEM, with its validity period widened as far as the date format allows. Trust should depend only on the
+ * fingerprint, but a certificate from a company's CA expires, and OpenSSL would then reject it. Editing the dates works because OpenSSL
+ * does not verify a trust anchor's signature.
  */
 function toTrustAnchor(certificate: Buffer): string {
   const replaceDate = (date: string, short: string, long: string) => date.slice(0, 2) + (date[0] === "\x17" ? short : long);
@@ -160,7 +167,7 @@ function exchange(outgoing: ClientRequest, body: string | undefined, timeoutMs: 
     function fail(error: NodeJS.ErrnoException): void {
       clearTimeout(timer);
       outgoing.destroy();
-      // The error for a host with several addresses has no message.
+      // Fall back to the error code, because the message is empty if connecting to a host with several addresses fails.
       error.message ||= String(error.code);
       reject(error);
     }

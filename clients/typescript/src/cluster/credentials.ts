@@ -1,4 +1,5 @@
-// Where a client finds its nodes and its token. docs/reference/security.md has the order; schedcli follows the same.
+// Finds the node addresses and the token for a client. The search order is the same as in `schedcli`, and docs/reference/security.md
+// describes it.
 
 import { createHash, createPrivateKey, hkdfSync } from "node:crypto";
 import { closeSync, constants, fstatSync, openSync, readFileSync, type Stats } from "node:fs";
@@ -10,7 +11,7 @@ export const FILE_BYTES_MAX = 256 * 1024;
 const PORT_DEFAULT = 7400;
 
 export interface Token {
-  /** Fingerprint of the only cluster to which it may be sent. */
+  /** Fingerprint of the token's cluster. The token may be sent only to that cluster. */
   cluster: string;
   text: string;
 }
@@ -29,7 +30,10 @@ function parseEndpoint(endpoint: string): string {
   throw new RangeError(`endpoint "${endpoint}": ${problem}`);
 }
 
-/** Returns the token of the first source that exists. If that is damaged, no other is tried, because it may have other rights. */
+/**
+ * Returns the token from the first source that exists. If that source is damaged, this throws instead of trying the next source, whose
+ * token might have different rights.
+ */
 export function findToken(given: string | undefined): Token {
   const token = readFirstToken(given);
   const cluster = process.env.SCHED_TRUST?.trim().toLowerCase() ?? token.cluster;
@@ -62,13 +66,13 @@ function parseToken(source: string, given: string): Token {
   throw new CredentialsError(`${source}: this is not a token; expected sched_FINGERPRINT_ID_SECRET; was it copied completely?`);
 }
 
-/** Returns the token that every holder of a cluster key can compute, if the file exists. */
+/** Derives the admin token from the cluster key in the file `path`. Returns `undefined` if the file does not exist. */
 export function readAdminToken(path: string): Token | undefined {
   const text = readFile(path);
   if (text === undefined) return undefined;
   try {
     const scalar = Buffer.from(createPrivateKey(text).export({ format: "jwk" }).d!, "base64url");
-    // The label is prefixed with its length, as an integer of eight bytes.
+    // The HKDF label "admin token" is prefixed with its length, as an 8-byte integer.
     const secret = hkdfSync("sha256", scalar, "sched cluster key 1", "\0\0\0\0\0\0\0\x0badmin token", 32);
     const cluster = fingerprintOf(parseCertificates(text)[0]!);
     return { cluster, text: `sched_${cluster}_0_${base32(new Uint8Array(secret))}` };
@@ -91,7 +95,7 @@ function base32(bytes: Uint8Array): string {
   return bits.replace(/.{1,5}/g, (group) => "abcdefghijklmnopqrstuvwxyz234567".charAt(parseInt(group.padEnd(5, "0"), 2)));
 }
 
-/** Returns the current context of `schedcli login`. */
+/** Returns the node addresses and the token that `schedcli login` saved as the current context. */
 function readContext(): { endpoints: string[]; token: Token } | undefined {
   const path = userFile("XDG_CONFIG_HOME", ".config", "contexts.toml");
   if (!path) return undefined;
@@ -103,7 +107,10 @@ function readContext(): { endpoints: string[]; token: Token } | undefined {
   return { endpoints: values.get(`${current}.endpoints`) ?? [], token: parseToken(path, token) };
 }
 
-/** Reads the part of TOML that `schedcli login` writes, and comments. Returns the strings of each `KEY` or `CONTEXT.KEY`. */
+/**
+ * Parses the subset of TOML that `schedcli login` writes, and skips comments. Returns a map from `KEY` or `CONTEXT.KEY` to the key's string
+ * values.
+ */
 function parseContexts(path: string, file: string): Map<string, string[]> {
   const text = String.raw`"[^"\\\n]*"|'[^'\n]*'`;
   const statement = String.raw`\s+|#.*|\[contexts(?:\.([\w-]+|${text}))?\]|(\w+) *= *(${text}|\[(?:${text}|[\s,])*\])`;
@@ -120,7 +127,7 @@ function parseContexts(path: string, file: string): Map<string, string[]> {
   throw new CredentialsError(`${path}: line ${file.slice(0, length).split("\n").length} is not as \`schedcli login\` writes it`);
 }
 
-/** Returns a file below a base folder of the XDG specification, which says that relative paths are ignored. */
+/** Returns the path of a file in an XDG base directory. A relative path in the variable is ignored, as the XDG specification requires. */
 function userFile(variable: string, belowHome: string, name: string): string | undefined {
   const base = [process.env[variable] ?? "", join(process.env.HOME ?? "", belowHome)].find(isAbsolute);
   return base && join(base, "sched", name);
@@ -129,7 +136,7 @@ function userFile(variable: string, belowHome: string, name: string): string | u
 function readFile(path: string, { isPrivate } = { isPrivate: true }): string | undefined {
   let file: number | undefined;
   try {
-    // A named pipe without a writer would block.
+    // Use `O_NONBLOCK`, because opening a named pipe that has no writer would block.
     file = openSync(path, constants.O_RDONLY | constants.O_NONBLOCK);
     const status = fstatSync(file);
     if (!status.isFile() || status.size > FILE_BYTES_MAX) throw new Error(`expected a file of at most ${FILE_BYTES_MAX / 1024} KiB`);

@@ -7,13 +7,16 @@ import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
 import type { Transport } from "./transport.js";
 
-/** Longest wait of one request. The limit lets the client notice a silent node, and gives other waiting calls their turn. */
+/** Maximum duration of one long poll. The limit lets the client notice an unresponsive node, and gives other waiting calls their turn. */
 const WAIT_MS_MAX = 5000;
-/** Extra time for the last response, so that even a timeout of 0 returns the result of a job that has ended. */
+/**
+ * Extra time after the caller's timeout for the last response to arrive. It lets `result` return an ended job's result even if the timeout
+ * is 0.
+ */
 const LAST_ANSWER_MS = 2000;
 /** Poll interval while the cluster is unreachable. `result` keeps waiting through an outage. */
 const OUTAGE_PAUSE_MS = 500;
-/** Longest delay that `setTimeout` accepts. With a longer one, it fires at once. */
+/** Longest delay that `setTimeout` accepts. If the delay is longer, the timer fires at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
 /** @internal */
@@ -43,7 +46,10 @@ export class ClusterHandle implements Handle<unknown> {
     return this.#job.decodeResult(ended.result);
   }
 
-  /** Returns the ended run, or the task if that has ended without one. A dequeued task ends before its run. */
+  /**
+   * Waits for the task's last run to end, and returns that run. If the task ends without any run, this returns the task. Waiting for the
+   * task alone is not enough, because a dequeued task ends before its run does.
+   */
   async #waitForRun(until: number): Promise<RunDetails | TaskDetails | undefined> {
     const task = await this.#waitForEnd<TaskDetails>(`/tasks/${this.id}`, until);
     return task?.runs_created ? this.#waitForEnd<RunDetails>(`/runs/${this.id}:${task.runs_created}`, until) : task;
@@ -61,7 +67,10 @@ export class ClusterHandle implements Handle<unknown> {
     return undefined;
   }
 
-  /** Reads a task or run. Rejects a task of another job, so that an id from a user cannot read or cancel unrelated work. */
+  /**
+   * Reads a task or run. Throws if the task belongs to another job, so that a user-supplied id cannot be used to read or cancel unrelated
+   * work.
+   */
   async #read<Subject extends RunDetails | TaskDetails>(path: string, waitMs?: number): Promise<Subject> {
     const subject = await this.#transport.call<Subject>({ method: "GET", path }, { waitMs });
     const { document } = subject as { document?: { action?: { payload?: { job?: unknown } } } };
@@ -81,7 +90,7 @@ function hasEnded({ state }: RunDetails | TaskDetails): boolean {
   return state === "FINISHED" || state === "FAILED" || state === "TERMINATED" || state === "LOST";
 }
 
-/** Returns the value of a promise, or nothing when the time is over. */
+/** Returns the value of a promise, or `undefined` if the promise is still pending after `ms`. */
 function within<T>(ms: number, promise: Promise<T>): Promise<T | undefined> {
   if (ms > TIMER_MS_MAX) return promise;
   return new Promise((resolve, reject) => {

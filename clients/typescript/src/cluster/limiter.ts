@@ -1,4 +1,4 @@
-/** Runs a limited number of functions at once. The others wait in their order. */
+/** Limits how many functions run at once. Further functions wait, and start in order of arrival. */
 export class Limiter {
   #free: number;
   readonly #waiting: (() => void)[] = [];

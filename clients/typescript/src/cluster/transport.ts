@@ -1,7 +1,9 @@
-// Chooses a node, and repeats calls. All tries of a change have one idempotency key, so the cluster carries it out once.
+// Chooses a node for each call, and retries failed calls. A call that changes state uses the same idempotency key in all tries, so the
+// cluster carries it out only once.
 //
-// Two things keep an outage from spreading. Repeats have a budget, so the load on the cluster does not grow with the waiting calls. And a
-// circuit breaker opens when a call has reached its deadline: further ones fail at once, while probes look for the cluster.
+// Two mechanisms limit the damage of an outage. Retries share a budget, so the load on the cluster does not grow with the number of waiting
+// calls. And a circuit breaker opens when a call reaches its deadline. Further calls then fail at once, until a probe request reaches the
+// cluster.
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -13,19 +15,22 @@ import { type Answer, Connection, type Request } from "./connection.js";
 import { findEndpoints, findToken } from "./credentials.js";
 import { Limiter } from "./limiter.js";
 
-/** Time for the first try at each node. Later tries get more, for slow networks. */
+/** Timeout for the first try at each node. Later tries get longer timeouts, in case the network is slow. */
 const TRY_MS = 2000;
-/** Lifetime of an idempotency key. It also covers a clock that is minutes off. */
+/** Lifetime of an idempotency key. It is long enough even if the client's clock is wrong by some minutes. */
 const KEY_MS = 600_000;
 /** After this client has failed to reach the leader, it sends its calls through the other nodes for this long. */
 const AVOID_MS = 30_000;
 /** Maximum number of calls in progress, because each needs a socket. */
 const CALLS_MAX = 128;
-/** The breaker closes by itself this long after a failed probe, because a host may freeze the process between its requests. */
+/**
+ * The circuit breaker closes automatically this long after a failed probe. This is needed because some hosting platforms freeze the process
+ * between requests, so no probe could close the breaker.
+ */
 const BREAKER_MS = 10_000;
-/** Probes end when no call was made for this long. */
+/** The client stops probing an unreachable cluster if the application has made no call for this long. */
 const PROBING_MS = 300_000;
-/** A cheap request that needs a quorum. */
+/** The request that tests whether the cluster is available again. It is cheap, and succeeds only if there is a quorum. */
 const PROBE: Request = { method: "GET", path: "/tasks?limit=1" };
 const PROBE_PAUSE_MS_MAX = 1000;
 
@@ -39,9 +44,11 @@ export interface TransportOptions {
 interface CallOptions<T> {
   /** Time for which the node is asked to wait before it responds. */
   waitMs?: number;
-  /** Time for the first try at each node. */
+  /** Timeout for the first try at each node. */
   tryMs?: number;
-  /** Inspects each successful response, and throws if it contains a rejection, as that of a batch can. */
+  /**
+   * Inspects each successful response, and throws if the body contains a rejection. For example, a batch response can reject single tasks.
+   */
   check?: (answer: T) => void;
 }
 
@@ -50,7 +57,7 @@ export function isTemporary({ status }: Problem): boolean {
   return status === 408 || status === 429 || (status >= 500 && status !== 501);
 }
 
-/** Returns the pause after some failures in a row. */
+/** Returns the delay before the next retry, given the number of consecutive failures. */
 function backOffMs(failures: number): number {
   return Math.min(10 * 2 ** failures, 400) * (0.5 + Math.random() / 2);
 }
@@ -83,7 +90,7 @@ export class Transport {
     return this.#addresses.length;
   }
 
-  /** Returns a path with these parameters, and with the namespace for new tasks. */
+  /** Appends a query string to `path`. The query contains `parameters` and, if configured, the namespace for new tasks. */
   inNamespace(path: string, parameters: Record<string, string> = {}): string {
     const namespace = this.#options.namespace ?? process.env.SCHED_NAMESPACE;
     const query = String(new URLSearchParams(namespace ? { ...parameters, namespace } : parameters));
@@ -128,7 +135,10 @@ export class Transport {
     throw new Unreachable(`the cluster has not answered within ${this.#options.deadlineMs} ms${details}`);
   }
 
-  /** Pauses before a retry. Once all nodes were tried, it also waits for the retry budget. Returns false if too little time is left. */
+  /**
+   * Pauses before a retry. After each full round over all nodes, it also waits until the retry budget allows another try. Returns false if
+   * too little time is left before `until`.
+   */
   async #waitForRetry(tries: number, pauseMsMin: number, until: number): Promise<boolean> {
     for (let pauses = tries; ; pauses++) {
       const pauseMs = Math.max(backOffMs(pauses), pauseMsMin);
@@ -138,7 +148,10 @@ export class Transport {
     }
   }
 
-  /** Opens the breaker, and asks one node after the other. Any good response closes it. */
+  /**
+   * Opens the circuit breaker, so that calls fail at once, and probes the nodes in turn. Any response with a status below 500 closes the
+   * breaker.
+   */
   async #probeUntilAnswered(): Promise<void> {
     if (now() < this.#brokenUntil) return;
     do {
@@ -164,7 +177,8 @@ export class Transport {
       if (!isJson && answer.status >= 300) throw new Error(`unexpected answer with status ${answer.status}`);
       document = isJson ? JSON.parse(answer.text) : answer.text;
     } catch (error) {
-      // If the node has responded to other calls meanwhile, only this socket is bad. Keep the others, because handshakes are expensive.
+      // If the node has responded to other calls meanwhile, only this socket is bad. Keep the node's other sockets, because handshakes are
+      // expensive.
       if ((this.#answeredAt.get(address) ?? 0) > sentAt) throw error;
       this.#avoidedUntil.set(address, now() + AVOID_MS);
       this.#disconnect(address, connection);

@@ -1,6 +1,7 @@
-// The programs that handlers start. They end with a stopped attempt or a dead worker, and a closed or stalled log does not harm them.
+// Manages the child processes that handlers start. It ends them when their attempt is stopped or the worker dies. It also relays their
+// output, so that they are not harmed if the worker's log is closed or stalled.
 //
-// Node.js cannot adopt orphans. So each program gets a mark in its environment, by which its descendants are found later.
+// Node.js cannot adopt orphaned processes. So each child gets a marker variable in its environment, which later identifies its descendants.
 
 import { type ChildProcess, execFileSync, spawn, type StdioOptions } from "node:child_process";
 import { closeSync, constants, fstatSync, mkdtempSync, openSync, rmSync } from "node:fs";
@@ -11,13 +12,19 @@ import { findProcesses, ignoringErrors, killAll, markOf, signalAll } from "./pro
 import { scopes } from "./scope.js";
 import { warn } from "./threads.js";
 
-/** Pause before a supervisor that was killed, or could not start, is replaced. */
+/** Delay before replacing a supervisor that was killed or could not start. */
 const RESTART_MS = 1000;
 
-/** The method that `spawn`, `exec` and `fork` call after they have announced the child. Node.js does not document it. */
+/**
+ * A child process that has not started yet. Its `spawn` method is undocumented in Node.js. The functions `spawn`, `exec` and `fork` call
+ * that method after they have announced the child on a diagnostics channel.
+ */
 type Unstarted = ChildProcess & { spawn(options: { envPairs?: string[]; stdio?: unknown }): unknown };
 
-/** The worker's side of supervisor.ts. It holds both ends of the pipes, so programs outlast a restart of that process. */
+/**
+ * Starts and controls the supervisor process (`supervisor.ts`). The worker keeps both ends of the output pipes open, so that child programs
+ * survive a restart of the supervisor.
+ */
 class Supervisor {
   #process: ChildProcess | undefined;
   readonly #watched = new Map<string, number[]>();
@@ -48,7 +55,10 @@ class Supervisor {
     for (const [mark, pids] of this.#watched) this.watch(mark, pids);
   }
 
-  /** `code` is absent after a signal, and a negative `errno` after a failed start. */
+  /**
+   * Handles the end of the supervisor process. `code` is `null` if a signal killed the process, and a negative `errno` if the process could
+   * not start.
+   */
   #handleEnd(code: number | null): void {
     if (code === null || code === -system.errno.EMFILE || code === -system.errno.EAGAIN) {
       return void setTimeout(() => this.#start(), RESTART_MS).unref();
@@ -57,12 +67,16 @@ class Supervisor {
     for (const { exit, entry } of this.#relays.splice(0)) [exit, entry].forEach(closeSync);
   }
 
-  /** Calls `start` with the option `stdio`, in which pipes to the supervisor replace the worker's log. */
+  /**
+   * Calls `start` with a modified `stdio` option. Entries that point to the worker's stdout or stderr are replaced by pipes to the
+   * supervisor.
+   */
   withRelays<T>(stdio: unknown, start: (stdio: unknown) => T): T {
     const opened: number[] = [];
     const redirect = (target: any, index: number) => {
       const relay = this.#relays.find(({ logs }) => logs.includes(target === "inherit" ? index : (target?.fd ?? target)));
-      // Opened anew, because a program that makes its output non-blocking would also change all copies of the descriptor.
+      // Reopen the pipe instead of sharing its descriptor. Otherwise a program that makes its output non-blocking would also affect the
+      // other programs.
       const own = relay && ignoringErrors(() => openSync(`/proc/self/fd/${relay.entry}`, "w"));
       if (own) opened.push(own);
       return own ?? target;
@@ -75,7 +89,10 @@ class Supervisor {
     }
   }
 
-  /** Sets the processes of an attempt that must not outlive the worker. Without `pids`, it forgets the attempt. */
+  /**
+   * Tells the supervisor which processes of an attempt must not outlive the worker. If `pids` is omitted, the supervisor forgets the
+   * attempt.
+   */
   watch(mark: string, pids?: number[]): void {
     if (pids) this.#watched.set(mark, pids);
     else this.#watched.delete(mark);
@@ -83,7 +100,7 @@ class Supervisor {
   }
 }
 
-/** The supervisor starts when a handler first starts a program, so workers that start none do not pay for it. */
+/** The supervisor is created when a handler first starts a program, so a worker without child programs needs no extra process. */
 let supervisor: Supervisor | undefined;
 
 /** Creates a real pipe. The pipes of Node.js are sockets, and a script cannot open /dev/stderr if that is a socket. */
@@ -102,7 +119,10 @@ function openPipe(): { exit: number; entry: number } {
 export class Children {
   readonly #mark: string;
   readonly #pids = new Set<number>();
-  /** Processes that have got SIGTERM. Their parents may be gone by the time of SIGKILL. */
+  /**
+   * Processes that were sent SIGTERM. They are remembered for the later SIGKILL, because processes are found through their parents, and the
+   * parents may have exited by then.
+   */
   #terminated: number[] = [];
   #isReleased = false;
 
@@ -132,7 +152,7 @@ export class Children {
     killAll([...this.#pids, ...this.#terminated.splice(0)], [this.#mark]);
   }
 
-  /** Lets the processes outlive the worker, because their handler has returned. */
+  /** Lets the processes outlive the worker. Called once the handler that started them has returned. */
   release(): void {
     this.#isReleased = true;
     supervisor?.watch(this.#mark);

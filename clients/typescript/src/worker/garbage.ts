@@ -2,15 +2,18 @@ import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { now } from "../duration.js";
 
-/** Handlers that are stopped together share one collection, because it stops the event loop. */
+/**
+ * Minimum interval between forced garbage collections. A collection blocks the event loop, so handlers that are stopped together share one
+ * collection.
+ */
 const COLLECTION_INTERVAL_MS = 1000;
 
 let collect: (() => void) | undefined;
 let collectedAt = -Infinity;
 
 /**
- * Whether nothing refers to an object any more. For a pending promise, this proves that it never settles: whatever could settle it, such as
- * a timer or a socket, refers to it.
+ * Whether an object has been garbage collected. If a pending promise was collected, it can never settle, because any timer or socket that
+ * could settle it would have kept it alive.
  */
 export function isGarbage(reference: WeakRef<object>): boolean {
   if (!collect) setFlagsFromString("--expose-gc");

@@ -12,12 +12,12 @@ export interface StopCause {
 
 /** An attempt that the worker has accepted, and whose handler has not ended. */
 export class HeldAttempt {
-  /** When the session first saw that the handler had started. */
+  /** The time at which the session first saw that the handler had started. */
   startedAt: number | undefined;
   progress: (Pick<RunningReport, "progress" | "message"> & { at: number }) | undefined;
   output: OutputTail | undefined;
   stop: (StopCause & { at: number }) | undefined;
-  /** Its handler has ignored the stop. */
+  /** Whether the handler has ignored the request to stop. */
   isStuck = false;
 
   constructor(
@@ -31,7 +31,10 @@ export class HeldAttempt {
     if (this.progress) this.progress.at += ms;
   }
 
-  /** Returns the limit that it has exceeded, if any. */
+  /**
+   * Returns a cause to stop the attempt if it has exceeded its time limit, its progress timeout, or the time allowed without contact to the
+   * cluster.
+   */
   findExceededLimit(time: number, contactAt: number): StopCause | undefined {
     const { time_limit_ms, progress_timeout_ms, stop_after_ms } = this.assignment;
     const startedAt = this.startedAt ?? time;
@@ -54,7 +57,8 @@ export class HeldAttempt {
 
   toEndedReport(ending: Ending): string {
     const { attempt, started_at_ms, ended_at_ms } = ending;
-    // A handler that returns after its signal may have left its work undone.
+    // A handler that reacts to the abort signal may return normally with its work undone. So an attempt that was asked to stop counts as
+    // finished only if the signal did not affect its handler.
     const isDone = this.stop?.outcome === "stopped" && ending.outcome === "finished" && !ending.isDisturbed;
     if (this.stop && !isDone) ending = { attempt, started_at_ms, ended_at_ms, outcome: this.stop.outcome, reason: this.stop.reason };
     const report = JSON.stringify({ ...ending, ...this.output?.toReport(), result: undefined, isDisturbed: undefined });

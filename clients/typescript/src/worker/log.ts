@@ -2,13 +2,13 @@ import { write } from "node:fs";
 
 /** Maximum amount of output that is buffered for a slow log. Further output is dropped. */
 export const BACKLOG_BYTES_MAX = 8 * 1024 * 1024;
-/** Pause before another write to a non-blocking descriptor that was full. */
+/** How long to wait before retrying a write that failed because a non-blocking descriptor was full. */
 const RETRY_MS = 20;
 
-/** Writes to a descriptor in order, without waiting for it, and ignores errors. */
+/** Writes chunks to a file descriptor in order, in the background. It never blocks the caller, and it ignores write errors. */
 export class BackgroundWriter {
   #chunks: Buffer[] = [];
-  /** Number of buffered bytes, including those of the write in progress. */
+  /** Number of buffered bytes, including the bytes that are being written now. */
   #bytes = 0;
   #droppedBytes = 0;
 

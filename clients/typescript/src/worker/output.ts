@@ -1,17 +1,18 @@
-// Copies what a handler writes to stdout and stderr, and so also through `console`, into the output of its run.
+// Copies a handler's stdout and stderr, including its `console` messages, into the output of its run.
 
 import { constants, readFileSync } from "node:fs";
 import { Socket } from "node:net";
 import { stripVTControlCharacters } from "node:util";
 import { BACKLOG_BYTES_MAX, BackgroundWriter } from "./log.js";
 
-/** The node keeps only this much of the end of an attempt's output. */
+/** Maximum size of the output tail that the node stores for an attempt. */
 export const TAIL_BYTES_MAX = 16 * 1024;
 
 /**
- * Copies what handlers write to their receivers. A handler neither waits for the log, nor learns that it is closed or full.
+ * Wraps `stream.write`, so that a handler's output is also copied to the receiver that `findReceiver` returns. A handler's writes never
+ * block or fail, even if the stream is closed or full.
  *
- * The wrapper stays for the life of the process, because others may have wrapped it in turn.
+ * The wrapper is never removed, because other libraries may have wrapped `stream.write` again on top of it.
  */
 export function wrapStream(
   stream: NodeJS.WriteStream & { fd: number },
@@ -35,7 +36,7 @@ export function wrapStream(
   };
 }
 
-/** Whether writes to a descriptor block. A pipe of Node.js becomes blocking as soon as a child process inherits it. */
+/** Whether writes to a descriptor block. In Node.js, a pipe becomes blocking as soon as a child process inherits it. */
 function isBlocking(descriptor: number): boolean {
   try {
     const flags = /flags:\s+(\d+)/.exec(readFileSync(`/proc/self/fdinfo/${descriptor}`, "utf8"))![1]!;
@@ -45,7 +46,7 @@ function isBlocking(descriptor: number): boolean {
   }
 }
 
-/** The end of an attempt's output. */
+/** Keeps the last part of an attempt's output. */
 export class OutputTail {
   #text = "";
   #bytes = 0;

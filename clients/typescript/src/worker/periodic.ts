@@ -1,4 +1,5 @@
-// Keeps the cluster's periodic tasks equal to the application's. The node decides between the versions of a deployment.
+// Keeps the periodic tasks in the cluster in sync with the application's definitions. If several versions of the application run during a
+// deployment, the node decides which version applies.
 
 import { createHash } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -8,14 +9,20 @@ import { Refused } from "../errors.js";
 import { warn } from "./threads.js";
 
 const SETTLED_INTERVAL_MS = 60_000;
-/** Interval between updates while workers of another version run, and after an error. */
+/**
+ * Interval between updates of the periodic tasks. It applies after an error, and while workers with another version of the application are
+ * running.
+ */
 const UNSETTLED_INTERVAL_MS = 2000;
 
 export function versionOf(tasks: TaskDocument[]): string {
   return createHash("sha256").update(JSON.stringify(tasks)).digest("hex").slice(0, 16);
 }
 
-/** Sends the tasks again and again, until `isWanted` says no. Returns the problem if they are invalid. */
+/**
+ * Sends the task definitions to the cluster at intervals, until `isWanted` returns false. If the cluster rejects the definitions as
+ * invalid, this stops and returns the error.
+ */
 export async function syncPeriodicTasks(
   transport: Transport,
   app: string,
@@ -34,7 +41,8 @@ export async function syncPeriodicTasks(
       if (problem?.status === 400 || problem?.status === 422) {
         return { ...problem, detail: problem.detail.replace(/^\[(\d+)\]\./, (_, index) => `${tasks[index]?.name}: `) };
       }
-      // The role `worker` may not change tasks.
+      // After status 403, retry only at the long interval. That status is expected for a token with the role `worker`, which may not change
+      // tasks.
       isSettled = problem?.status === 403;
       const { message } = error as Error;
       if (tasks.length > 0 && message !== warning) warn(`the periodic jobs of ${app} are not applied: ${message}`);

@@ -2,15 +2,21 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 
-/** Limit for the rounds of `killAll`. A process of another user cannot be frozen, and could start new ones for ever. */
+/**
+ * Maximum number of rounds in which `killAll` searches for processes. A limit is needed because another user's process cannot be frozen,
+ * and could keep starting new processes forever.
+ */
 const FREEZE_ROUNDS_MAX = 5;
 
-/** Returns the entry in the environment of all programs that an attempt of this process starts. */
+/** Returns the environment entry (`NAME=value`) that marks every program that the given attempt starts. */
 export function markOf(attempt: string): string {
   return `SCHED_STARTED_BY=${process.pid}/${attempt}`;
 }
 
-/** Returns `roots`, the processes with one of the marks, and the descendants of both. Without /proc, it returns only `roots`. */
+/**
+ * Returns the process ids in `roots`, the processes whose environment contains any of `marks`, and all their descendants. If `/proc` is not
+ * available, it returns only `roots`.
+ */
 export function findProcesses(roots: number[], marks: string[]): number[] {
   const [found, parents] = [new Set(roots), new Map<number, number>()];
   for (const pid of ignoringErrors(() => readdirSync("/proc").map(Number).filter(Boolean)) ?? []) {
@@ -26,7 +32,10 @@ export function signalAll(pids: number[], signal: NodeJS.Signals): void {
   for (const pid of pids) ignoringErrors(() => process.kill(pid, signal));
 }
 
-/** Kills what `findProcesses` finds. It first freezes them until it finds no more, because they could start others meanwhile. */
+/**
+ * Kills the processes that `findProcesses` returns. It first freezes them with SIGSTOP and repeats the search until no new process appears,
+ * because a running process could start more children.
+ */
 export function killAll(roots: number[], marks: string[]): void {
   const frozen: number[] = [];
   for (let round = 0; round < FREEZE_ROUNDS_MAX; round++) {
@@ -38,7 +47,7 @@ export function killAll(roots: number[], marks: string[]): void {
   signalAll(frozen, "SIGKILL");
 }
 
-/** Returns the result of a function, or nothing if it throws. */
+/** Returns the result of `work`, or `undefined` if it throws. */
 export function ignoringErrors<T>(work: () => T): T | undefined {
   try {
     return work();

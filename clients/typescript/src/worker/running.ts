@@ -1,4 +1,4 @@
-// An attempt whose handler has started, in the application's thread.
+// Manages an attempt whose handler has started. This code runs in the application's thread.
 
 import type { ChildProcess } from "node:child_process";
 import { realpathSync } from "node:fs";
@@ -15,11 +15,14 @@ import { ignoringErrors } from "./processes.js";
 import { type Scope, scopes } from "./scope.js";
 import type { Ending, ToSession } from "./threads.js";
 
-/** Keeps reasons and progress messages below the node's 4 KiB. */
+/** Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB. */
 const TEXT_CHARACTERS_MAX = 1000;
 /** Minimum interval between two identical progress reports, so that a tight loop does not flood the session. */
 const SAME_PROGRESS_MS = 50;
-/** Time between SIGTERM and SIGKILL for the processes of a stopped handler. It is within the margin of the shortest lease. */
+/**
+ * Time between SIGTERM and SIGKILL for the processes of a stopped handler. It is short enough that the processes are killed before even the
+ * shortest lease expires.
+ */
 const KILL_DELAY_MS = 1500;
 
 export class RunningAttempt implements Scope {
@@ -29,10 +32,10 @@ export class RunningAttempt implements Scope {
   isReported = false;
   readonly #send: (message: ToSession) => void;
   #children: Children | undefined;
-  /** The working folder before the handler has changed it. */
+  /** The original working directory, saved if the handler changes directory. */
   #folder: string | undefined;
   #isStopped = false;
-  /** The promise of the handler, until it is stopped. */
+  /** The promise that the handler returned. This field is cleared when the attempt is stopped. */
   #handler: Promise<string | undefined> | undefined;
   #stopWaiting: (() => void) | undefined;
   #lastProgress: { progress: number; text: string | undefined; at: number } | undefined;
@@ -61,7 +64,8 @@ export class RunningAttempt implements Scope {
       if (this.ending.outcome === "failed" && !this.#isStopped) this.#printFailure(error);
     }
     if (this.#isStopped) this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
-    // After an ordinary failure the job's child processes stay, because one may be a helper that all jobs share.
+    // Kill the child processes only if the attempt was stopped, or if an exclusive attempt failed. After an ordinary failure they keep
+    // running, because a child may be a helper that all jobs share.
     if (this.#isStopped || (isExclusive(this.context.assignment) && this.ending.outcome === "failed")) this.killProcesses();
     this.#children?.release();
     if (this.#folder) ignoringErrors(() => process.chdir(this.#folder!));
@@ -71,7 +75,8 @@ export class RunningAttempt implements Scope {
   stop(reason: string): void {
     if (this.#isStopped) return;
     this.#isStopped = true;
-    // Find the processes before the abort signal fires. It can end a shell, whose children would then be harder to find.
+    // Terminate the child processes before the abort signal fires. The signal can end a shell, and the shell's children would then be
+    // harder to find.
     this.#children?.terminate();
     const handler = this.#handler && new WeakRef(this.#handler);
     this.#handler = undefined;
@@ -80,7 +85,10 @@ export class RunningAttempt implements Scope {
     scopes.run(this, () => this.context.abort(new Stopped(reason)));
   }
 
-  /** Kills the attempt's processes. If the handler's promise was garbage-collected, it can never settle, so the wait for it ends. */
+  /**
+   * Kills the attempt's processes. Also stops waiting for the handler if its promise was garbage-collected, because that promise can never
+   * settle.
+   */
   #enforceStop(handler: WeakRef<object> | undefined): void {
     this.killProcesses();
     if (!this.isReported && handler && isGarbage(handler)) this.#stopWaiting?.();
@@ -132,7 +140,10 @@ export class RunningAttempt implements Scope {
   }
 }
 
-/** Formats an error without the stack frames of this library and Node.js, which would fill the few lines that an alert quotes. */
+/**
+ * Formats an error, and omits the stack frames of this library and of Node.js. An alert quotes only a few lines of output, and these frames
+ * would crowd out the useful lines.
+ */
 export function formatError(error: unknown): string {
   const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "../")) || /[ (]node:/.test(line));
   const lines = inspect(error).split("\n");
@@ -145,7 +156,10 @@ function describeError(error: unknown): Omit<Ending, "attempt"> {
   return { outcome: "failed", reason: shorten(error instanceof Error ? String(error) : inspect(error)) };
 }
 
-/** Truncates a string. A surrogate pair that is cut in half is replaced, because the node could not parse the request. */
+/**
+ * Truncates a string. A surrogate pair that is cut in half is replaced, because the node cannot parse a request that contains a lone
+ * surrogate.
+ */
 function shorten(text: string): string {
   return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
 }

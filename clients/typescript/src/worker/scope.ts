@@ -1,5 +1,5 @@
-// Handlers share one process. This module tells which of them has caused an event of that process, from the asynchronous context that
-// follows a handler into its promises, timers and sockets.
+// Attributes process-wide events, such as output and uncaught errors, to the handler that caused them. All handlers share one process, so
+// this module uses the async context, which follows a handler into its promises, timers and sockets.
 
 import { AsyncLocalStorage, createHook } from "node:async_hooks";
 import type { ChildProcess } from "node:child_process";
@@ -23,7 +23,10 @@ export const scopes = new AsyncLocalStorage<Scope | undefined>();
 export let fatalError: unknown;
 let isWatching = false;
 
-/** Passes output, child processes, changes of folder and uncaught errors to their scopes. Outside of handlers, all stays as it is. */
+/**
+ * Installs hooks that route output, child processes, directory changes and uncaught errors to the attempt that caused them. Code outside of
+ * handlers is not affected.
+ */
 export function watchProcess(): void {
   if (isWatching) return;
   isWatching = true;
@@ -35,7 +38,8 @@ export function watchProcess(): void {
     chdir(folder);
   };
   syncBuiltinESMExports();
-  // A lasting listener of `uncaughtException` would also swallow the errors of the rest of the program.
+  // Add an `uncaughtException` listener only for a single error, and only if a handler caused it. A permanent listener would also swallow
+  // errors from the rest of the program.
   process.on("uncaughtExceptionMonitor", (error) => {
     const scope = scopes.getStore();
     if (scope) process.once("uncaughtException", () => scope.contain(error));
@@ -43,7 +47,10 @@ export function watchProcess(): void {
   });
 }
 
-/** Returns a hook that names the scope of each callback before it runs. It slows all promises down while it is enabled. */
+/**
+ * Returns an async hook that calls `onTurn` before each callback runs, with that callback's scope. While enabled, the hook slows down all
+ * promises.
+ */
 export function createTurnHook(onTurn: (scope: Scope | undefined) => void): ReturnType<typeof createHook> {
   return createHook({ before: () => onTurn(scopes.getStore()) });
 }

@@ -1,4 +1,5 @@
-// The thread of a worker that follows the four rules of docs/reference/http-workers.md. threads.ts explains both threads.
+// The worker's session thread, which polls the cluster. It follows the four protocol rules in docs/reference/http-workers.md. `threads.ts`
+// explains how it works with the application's thread.
 
 import { randomBytes } from "node:crypto";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
@@ -23,27 +24,41 @@ import {
   warn,
 } from "./threads.js";
 
-/** One timer checks all deadlines, which is cheaper than one for each attempt. */
+/** Interval at which all deadlines are checked. A single timer is cheaper than a timer for each attempt. */
 const TICK_MS = 50;
 /** How long to wait for further results before a poll, so that short jobs share a request. */
 const GATHER_MS = 1;
-/** The default prefetch is the number of jobs done in this window. It is rounded down to a step, as each change costs a commit. */
+/**
+ * Time window for measuring throughput. By default, the worker prefetches as many jobs as it finished in the last window. That number is
+ * rounded down to a value in `PREFETCH_STEPS`, because each change costs the cluster a Raft commit.
+ */
 const PREFETCH_WINDOW_MS = 250;
 const PREFETCH_STEPS = [256, 64, 16];
-/** Timeout of a poll, on top of the time for which the node holds it. It leaves time to find another node before handlers must stop. */
+/**
+ * Time allowed for the response to a poll, in addition to the node's long-poll wait. A worker must stop its handlers if it loses contact
+ * for too long, so this time is short enough to reach another node first.
+ */
 const ANSWER_MS = 1500;
-/** Time for a handler to end after its signal. */
+/** A handler counts as stuck if it has not ended this long after its abort signal. */
 const STUCK_MS = 5000;
 /** If the event loop is blocked for longer than this, the worker gives back the attempts that it has not started. */
 const BLOCKED_MS = 3000;
-/** Time for the last requests of a worker that stops. With the default grace, all fits into the 30 s of Kubernetes. */
+/**
+ * Time allowed for a worker's final requests during shutdown. With the default grace period, the whole shutdown fits into the 30 s that
+ * Kubernetes gives a pod.
+ */
 const LEAVE_MS = 4000;
 /** Time for which stuck handlers may hold up other work, before the process is replaced. */
 const OBSTRUCTION_MS = 10_000;
-/** Step and maximum of the pause after all nodes have failed. The maximum is a fifth of a new leader's grace period for workers. */
+/**
+ * Amount by which the backoff grows each time a request has failed on all nodes. The backoff is capped at `PAUSE_MS_MAX`, which is a fifth
+ * of the time that a new leader gives workers to reconnect.
+ */
 const PAUSE_STEP_MS = 50;
 const PAUSE_MS_MAX = 2000;
-/** Maximum size of the reports in one request. The last quarter of the node's 4 MiB is for the ids of the attempts that did not fit. */
+/**
+ * Maximum size of the reports in one request. The node accepts 4 MiB, which leaves 1 MiB for the ids of attempts whose reports did not fit.
+ */
 const REPORTS_BYTES_MAX = 3 * 1024 * 1024;
 /** Interval of warnings while no node responds. */
 const WARNING_MS = 30_000;
@@ -58,11 +73,11 @@ class Session {
   readonly #identity: Pick<PollRequest, "worker" | "instance" | "queues" | "labels">;
 
   readonly #held = new Map<string, HeldAttempt>();
-  /** Reports, as JSON, that the cluster has not recorded yet. */
+  /** The reports that the cluster has not recorded yet, each as a JSON string. */
   readonly #ended = new Map<string, string>();
-  /** Maps attempt to run, for the attempts that were reported as ended although their handlers still run. */
+  /** Attempts that were reported as ended although their handlers still run. Maps the attempt id to the run id. */
   readonly #abandoned = new Map<string, string>();
-  /** Nodes that have rejected this worker since the last response. */
+  /** Nodes that have rejected this worker since the last successful poll. */
   readonly #refusers = new Set<string>();
   #outputWanted = new Set<string>();
 
@@ -70,7 +85,10 @@ class Session {
   #prefetch: number;
   /** Number of handlers that have ended in the current prefetch window. */
   #doneCount = 0;
-  /** A new poll may interrupt `listening` and `gathering`. It waits for `reporting`, because nodes respond to reports quickly. */
+  /**
+   * State of the poll loop. In `listening` and `gathering`, a new poll may start at any time. In `reporting`, a new poll waits for the
+   * current poll to finish, because nodes respond to reports quickly.
+   */
   #phase: "listening" | "gathering" | "reporting" | "backing off" | "closed" = "gathering";
   #nextPoll: NodeJS.Timeout | undefined;
   #failures = 0;
@@ -146,7 +164,7 @@ class Session {
     const isEmpty = this.#held.size + this.#ended.size === 0;
     const isUrgent = this.#failures > 0 || !this.#hasConnected || (this.#drain && isEmpty);
     const waitMs = isUrgent ? 0 : isEmpty ? 2000 : 1000;
-    // Each failure adds time, for slow networks.
+    // Increase the timeout after each failure, in case the network is slow.
     const timeoutMs = Math.min(waitMs + ANSWER_MS + 250 * this.#failures, CONTACT_MS);
     const address = this.#transport.address;
     const wasDraining = this.#drain !== undefined;
@@ -188,11 +206,11 @@ class Session {
     const { nodeCount } = this.#transport;
     // Status 409 means that another worker has this name. Keep trying, because that worker may go away.
     if (error instanceof Refused && !isTemporary(error.problem) && error.problem.status !== 409) {
-      // One node may be behind, and not know the token yet.
+      // Give up only after a majority of nodes has rejected the worker, because a single node may lag behind and not know the token yet.
       if (2 * this.#refusers.add(address).size > nodeCount) return this.#close(error.problem);
       this.#transport.moveOnFrom(address);
     }
-    // A change of the leader is not worth a warning.
+    // Warn only after contact is lost, so that the brief failures during a leader change cause no warning.
     if (!this.#shared.hasContact && now() - (this.#warnedAt ?? -Infinity) >= WARNING_MS) {
       warn(`worker ${this.#options.name} has no contact with the cluster, and keeps trying: ${error.message}`);
       this.#warnedAt = now();
@@ -212,7 +230,8 @@ class Session {
     const offers = answer.start.flatMap((assignment) => this.#accept(assignment) ?? []);
     for (const attempt of answer.recorded) this.#ended.delete(attempt);
     this.#outputWanted = new Set(answer.send_output);
-    // Record the contact only after the stops above, because it lets waiting attempts start. Even an empty offer wakes them.
+    // Update `contactAt` only after handling the stop requests above, because the update allows waiting attempts to start. Then send the
+    // list of offers even if it is empty, to make the application's thread check its waiting attempts.
     this.#shared.contactAt = sentAt;
     if (this.#held.size > 0) this.#send({ kind: "offer", offers });
 
@@ -245,7 +264,7 @@ class Session {
     this.#held.delete(ending.attempt);
   }
 
-  /** Gives an attempt back. Returns false if it has started. */
+  /** Gives a waiting attempt back to the cluster. Returns false if the attempt has already started. */
   #refuse({ ticket, assignment }: HeldAttempt): boolean {
     const isWaiting = this.#shared.take(ticket);
     if (isWaiting) this.#end({ attempt: assignment.attempt, outcome: "refused" });
@@ -263,7 +282,7 @@ class Session {
     const step = PREFETCH_STEPS.find((step) => step <= this.#doneCount) ?? 0;
     if (step > this.#prefetch || this.#doneCount < this.#prefetch / 2) this.#prefetch = step;
     this.#doneCount = 0;
-    // The newest attempts go back, so that they do not wait behind slow jobs.
+    // Give the newest surplus attempts back to the cluster, so that they do not wait here behind slow jobs.
     const surplus = [...this.#held.values()].slice(this.#slots + this.#prefetch);
     if (surplus.filter((held) => this.#refuse(held)).length > 0) this.#pollSoon();
   }
@@ -273,7 +292,7 @@ class Session {
     const { contactAt, responsiveAt, activeTicket } = this.#shared;
     const [slotsBefore, endedBefore] = [this.#slots, this.#ended.size];
     this.#isBlocked = time - responsiveAt > BLOCKED_MS;
-    // A handler is not charged for the time in which another one blocks the event loop.
+    // While one handler blocks the event loop, extend the time limits of the other handlers, because they cannot run.
     const blocker = time - responsiveAt > 2 * PULSE_MS ? activeTicket : 0;
     for (const held of this.#held.values()) {
       if (blocker && blocker !== held.ticket) held.excuse(time - this.#checkedAt);
@@ -307,14 +326,20 @@ class Session {
     this.#end({ attempt, outcome: held.stop.outcome });
   }
 
-  /** Whether stuck handlers hold up other work: they have the event loop or half of the slots, or another attempt waits for one of them. */
+  /**
+   * Whether stuck handlers hold up other work. This is the case if they block the event loop, if they occupy at least half of the slots, or
+   * if another attempt waits for a stuck handler to end.
+   */
   #isObstructed(): boolean {
     const runs = new Set(this.#abandoned.values());
     if (runs.size > 0 && (this.#isBlocked || 2 * runs.size >= this.#options.slots)) return true;
     return [...this.#held.values()].some((held) => (held.isStuck && !held.stop?.isPrecaution) || runs.has(held.assignment.run));
   }
 
-  /** Drains the worker and ends its process if stuck handlers obstruct it. An outage delays this, to keep unrecorded results. */
+  /**
+   * Drains the worker and ends its process if stuck handlers hold up other work. This is postponed while the cluster is unreachable, so
+   * that results that it has not recorded are not lost.
+   */
   #replaceIfObstructed(time: number): void {
     if (!this.#shared.hasContact || !this.#isObstructed()) this.#unobstructedAt = time;
     if (!this.#drain && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
@@ -332,7 +357,7 @@ class Session {
     this.#endAll({ outcome: "stopped", reason: "its worker has ended, because another handler was stuck" });
   }
 
-  /** Reports all attempts, because the process is about to end. */
+  /** Reports all attempts as ended or refused, because the process is about to exit. */
   #endAll(cause: StopCause): void {
     for (const [attempt, held] of this.#held) {
       if (this.#refuse(held)) continue;
@@ -355,7 +380,7 @@ class Session {
     this.#phase = "closed";
     this.#cancelNextPoll();
     const request: PollRequest = { ...this.#identity, seq: ++this.#seq, slots: 0, leave: true };
-    // If this fails, the session ends with its lease.
+    // Ignore errors, because the cluster ends the session anyway when its lease expires.
     await this.#transport.send({ method: "POST", path: "/poll", body: JSON.stringify(request) }, LEAVE_MS).catch(() => {});
     this.#close(this.#drain?.problem);
   }
@@ -365,13 +390,13 @@ class Session {
     if (this.#ended.size > 0) warn(`worker ${this.#options.name} stops with ${this.#ended.size} results that the cluster has not recorded`);
     this.#phase = "closed";
     this.#cancelNextPoll();
-    // The response to an open request no longer counts.
+    // Advance the sequence number, so that the response to a pending poll is ignored.
     this.#seq++;
     this.#shared.markClosed();
     this.#send(this.#isReplacing ? { kind: "replace" } : { kind: "closed", problem });
   }
 
-  /** Kills all processes that this one has started, and then this process itself. */
+  /** Kills all processes that the worker has started, and then the worker's own process. */
   #killProcess(): void {
     killAll([process.pid], [...this.#abandoned.keys()].map(markOf));
     process.kill(process.pid, "SIGKILL");

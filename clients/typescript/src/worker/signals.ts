@@ -1,6 +1,6 @@
-// Signals that stop the workers of a process.
+// Stops this process's workers when the process receives a signal.
 
-/** Time in which a program can clean up after its workers, and end by itself. */
+/** Time that the application gets to clean up and exit by itself after its last worker has stopped. */
 const EXIT_DELAY_MS = 5000;
 
 const listeners = new Set<unknown>();
@@ -8,19 +8,20 @@ const listeners = new Set<unknown>();
 /**
  * Calls `stop` at SIGTERM, SIGHUP and SIGINT. Returns the function to call when the worker has stopped.
  *
- * A listener keeps a signal from ending the process. Unless the program has one of its own, the last worker therefore ends the process,
- * which an HTTP server would keep alive for ever.
+ * Once a signal has a listener, it no longer ends the process, and an HTTP server could keep the process alive forever. So the last worker
+ * to stop ends the process, unless the application has its own listener for the signal.
  */
 export function stopOnSignals(stop: () => void): () => void {
   let mustExit = false;
   const listener = (signal: NodeJS.Signals) => {
-    // A program may use SIGHUP to reload.
+    // Ignore SIGHUP if the application also listens for it, because the application may use that signal to reload.
     const isOnlyOurs = process.listeners(signal).every((other) => listeners.has(other));
     mustExit ||= isOnlyOurs;
     if (isOnlyOurs || signal !== "SIGHUP") stop();
   };
   listeners.add(listener);
-  // A second Ctrl-C has its usual effect. SIGTERM can come twice for one stop: from systemd, and passed on by a launcher.
+  // Handle SIGINT only once, so that a second Ctrl-C ends the process. Keep handling SIGTERM, because it can arrive twice: once from
+  // systemd, and once forwarded by a launcher.
   process.prependListener("SIGTERM", listener).prependListener("SIGHUP", listener).prependOnceListener("SIGINT", listener);
   return () => {
     process.off("SIGTERM", listener).off("SIGHUP", listener).off("SIGINT", listener);

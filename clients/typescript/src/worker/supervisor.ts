@@ -1,7 +1,8 @@
-// A process beside a worker whose handlers start programs. children.ts starts it.
+// The supervisor, a helper process for workers whose handlers start child programs. `children.ts` starts it.
 //
-// It kills the programs of running attempts when its input closes, so they do not run beside the next attempt after a `kill -9` of the
-// worker. And it passes their output to the worker's log, or drops it. The descriptors from 3 on are pairs of a pipe and its log.
+// When its stdin closes, it kills the programs of the running attempts. So even after a `kill -9` of the worker, these programs do not
+// overlap with the next attempt. It also relays their output to the worker's log, and drops what the log cannot take. File descriptors from
+// 3 upwards come in pairs: a pipe to read, and the log to write to.
 
 import { fstatSync, writeFile } from "node:fs";
 import { Socket } from "node:net";
@@ -28,7 +29,7 @@ async function killAfterWorker(): Promise<void> {
 async function relay(pipe: number): Promise<void> {
   const [log, isFile] = [new BackgroundWriter(pipe + 1), fstatSync(pipe + 1).isFile()];
   for await (const chunk of new Socket({ fd: pipe, writable: false })) {
-    // A file cannot stall as the reader of a pipe can, so wait for each write and drop nothing.
+    // If the log is a file, wait for each write, so that no output is dropped. Unlike a pipe, a file has no reader that could stall.
     if (isFile) await new Promise((resolve) => writeFile(log.descriptor, chunk, resolve));
     else log.write(chunk);
   }

@@ -1,21 +1,30 @@
 // The messages and the shared memory between the two threads of a worker.
 //
 // The application's thread runs the handlers (worker.ts). The session's thread talks to the cluster and watches all deadlines (session.ts),
-// so a handler that blocks its event loop costs no lease. A message can wait for long behind such a handler. Therefore shared memory
-// decides whether an attempt still starts.
+// so the worker keeps its lease even if a handler blocks the event loop. Such a handler can delay messages between the threads for a long
+// time. The threads therefore use shared memory to agree on whether a waiting attempt may still start.
 
 import type { Assignment, EndedReport, Problem, TaskDocument } from "../api.js";
 import type { TransportOptions } from "../cluster/transport.js";
 import { now } from "../duration.js";
 import { BackgroundWriter } from "./log.js";
 
-/** A response proves contact with the cluster for this long, counted from when its request was sent. */
+/**
+ * After a response arrives, the worker counts as being in contact with the cluster for this long. The time counts from when the request was
+ * sent.
+ */
 export const CONTACT_MS = 4000;
-/** How often the event loop of the handlers shows that it runs. */
+/** Interval of the heartbeat by which the handlers' event loop shows that it is not blocked. */
 export const PULSE_MS = 100;
-/** Timeout for the last reports of an exiting process. Unreported runs wait until their leases end, and are all blamed for the exit. */
+/**
+ * Timeout for sending the final reports when the process exits. If a run is not reported in time, the cluster waits for its lease to
+ * expire, and treats the run as a possible cause of the exit.
+ */
 export const LAST_REPORT_MS = 2000;
-/** Size of the ticket table: twice the maximum of slots plus prefetch. Each attempt that waits to start has an open ticket. */
+/**
+ * Size of the ticket table, in which each attempt that waits to start holds one entry (its ticket). The size is about twice the largest
+ * allowed sum of slots and prefetch.
+ */
 const TICKETS_MAX = 4096;
 
 export interface SessionOptions {
@@ -37,7 +46,7 @@ export interface Offer {
   assignment: Assignment;
 }
 
-/** The end of a handler. `result` is JSON. `isDisturbed` says that a stop may have changed what it did. */
+/** The outcome of a handler. `result` is JSON. `isDisturbed` is true if a stop request may have affected the handler's work. */
 export type Ending = Omit<EndedReport, "result"> & { result?: string; isDisturbed?: boolean };
 
 export type ToSession =
@@ -69,7 +78,7 @@ export class SharedState {
     this.#tickets = new Int32Array(memory, 24);
   }
 
-  /** When the last successful poll was sent. */
+  /** The time at which the last successful poll was sent. */
   get contactAt(): number {
     return Number(Atomics.load(this.#times, 0));
   }
@@ -82,7 +91,7 @@ export class SharedState {
     return now() - this.contactAt <= CONTACT_MS;
   }
 
-  /** When the event loop of the handlers last ran its timers. */
+  /** The time at which the handlers' event loop last ran its timers. */
   get responsiveAt(): number {
     return Number(Atomics.load(this.#times, 1));
   }
@@ -110,7 +119,7 @@ export class SharedState {
     Atomics.wait(this.#isClosed, 0, 0, timeoutMs);
   }
 
-  /** Returns a new ticket, unless too many are open. */
+  /** Returns a new ticket, which allows one attempt to start. Returns `undefined` if the ticket table is full. */
   issueTicket(): number | undefined {
     for (let tries = 0; tries < TICKETS_MAX; tries++) {
       const ticket = (this.#lastTicket = (this.#lastTicket % 2 ** 30) + 1);
@@ -123,7 +132,7 @@ export class SharedState {
     return Atomics.load(this.#tickets, ticket % TICKETS_MAX) === ticket;
   }
 
-  /** Takes a ticket, to start its attempt or to refuse it. Only the first caller succeeds. */
+  /** Claims a ticket atomically, in order to start its attempt or to give the attempt back. Returns true only for the first caller. */
   take(ticket: number): boolean {
     return Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, ticket, 0) === ticket;
   }
@@ -131,7 +140,10 @@ export class SharedState {
 
 const stderr = new BackgroundWriter(2);
 
-/** Writes a line to stderr. The `console` of a thread would wait for the application's event loop. */
+/**
+ * Writes a line directly to stderr. This avoids `console`, which in a worker thread depends on the application's event loop, and a handler
+ * may be blocking that loop.
+ */
 export function warn(text: string): void {
   stderr.write(Buffer.from(`sched: ${text}\n`));
 }

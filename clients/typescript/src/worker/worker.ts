@@ -16,39 +16,49 @@ import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
 import { stopOnSignals } from "./signals.js";
 import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
 
-/** How long a job is snoozed if this worker does not know it. During a deployment, a newer worker may know it by then. */
+/**
+ * How long a job is postponed if this worker has no handler for it. During a deployment, a newer worker that has the handler may be running
+ * by then.
+ */
 const UNKNOWN_JOB_DELAY = "5s";
-/** EX_TEMPFAIL of sysexits.h. It is not 0, so that `Restart=on-failure` starts the next worker. */
+/**
+ * Exit code of a worker that needs to be restarted (`EX_TEMPFAIL` in `sysexits.h`). It is not 0, so that systemd's `Restart=on-failure`
+ * starts a new worker.
+ */
 const REPLACE_EXIT_CODE = 75;
-/** With fewer free file descriptors, the process counts as out of files. Starting one program already takes eight. */
+/**
+ * Minimum number of free file descriptors. Below this number, the process counts as out of descriptors. Starting a single child program
+ * takes eight.
+ */
 const FREE_FILES_MIN = 16;
 
 export interface WorkerOptions {
-  /** Handlers at once; 10 by default. */
+  /** Maximum number of handlers that run at once; 10 by default. */
   slots?: number;
   /** Number of runs that the worker fetches ahead, beyond its slots. By default it prefetches only while jobs end quickly. */
   prefetch?: number;
   /** Queues to serve. By default the queues of all the application's jobs. */
   queues?: readonly string[];
-  /** Unique among the workers. By default the host's name with a random suffix. */
+  /** Name of the worker, which must be unique in the cluster. The default is the host name with a random suffix. */
   name?: string;
   /** Labels by which the policies `require` and `prefer` select this worker. */
   labels?: Record<string, string>;
-  /** Time for running handlers after `stop`, before their signals abort; 20 s by default. */
+  /** How long running handlers may continue after `stop` is called. After this time, their abort signals fire. The default is 20 s. */
   grace?: Duration;
   /** Whether SIGTERM, SIGHUP and SIGINT stop the worker; true by default. */
   handleSignals?: boolean;
   /**
-   * What happens when a handler ignores its signal. With `"replace"`, the default, the process exits once that holds up other work, so that
-   * a service manager starts a new one. `"abandon"` never ends the process, and `"kill"` ends it at once.
+   * Selects what the worker does if a handler ignores its abort signal. With `"replace"`, the default, the process exits once the stuck
+   * handler holds up other work, so that a service manager restarts it. `"abandon"` never ends the process, and `"kill"` ends the process
+   * at once.
    */
   onStuck?: SessionOptions["onStuck"];
 }
 
-/** Runs the jobs of an application. `app.work` starts one. */
+/** Runs the jobs of an application. Use `app.work` to start a worker. */
 export class Worker {
   readonly name: string;
-  /** Resolves when the worker has stopped. Rejects if the cluster does not accept its token or its periodic jobs. */
+  /** Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token or periodic jobs. */
   readonly done: Promise<void>;
   readonly #app: JobOwner;
   readonly #slots: number;
@@ -69,7 +79,7 @@ export class Worker {
     this.#mayExit = session.onStuck !== "abandon";
     this.#shared.responsiveAt = now();
     watchProcess();
-    // The thread needs none of the application's loaders.
+    // Pass an empty `execArgv`, because the session thread does not need the application's module loaders.
     this.#thread = new Thread(join(__dirname, "session.js"), { workerData: session, execArgv: [] });
     this.done = this.#run(options.handleSignals ?? true);
   }
@@ -119,7 +129,10 @@ export class Worker {
 
   readonly #send = (message: ToSession): void => this.#thread.postMessage(message);
 
-  /** Reports all attempts while the process exits. If a handler has called `process.exit`, it alone fails. */
+  /**
+   * Reports all attempts while the process exits. If a handler has called `process.exit`, only that handler's attempt is reported as
+   * failed.
+   */
   #reportExit(code: number): void {
     const reason = `its worker exited with code ${code}`;
     const culprit = [...this.#running.values()].find((running) => running === scopes.getStore());
@@ -161,7 +174,8 @@ export class Worker {
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
     this.#shared.activeTicket = ticket;
     await scopes.run(running, () => running.run((context) => this.#execute(context)));
-    // Without free file descriptors every further job would fail too. Any earlier job may have leaked them, so the worker exits.
+    // Exit if the process has run out of file descriptors, because every further job would fail too. Any earlier job may have leaked the
+    // descriptors.
     if (running.ending.outcome === "failed" && this.#mayExit && isOutOfFiles()) {
       console.error("sched: worker %s exits, because it cannot open more files; a service manager must start it again", this.name);
       process.exit(REPLACE_EXIT_CODE);
@@ -197,7 +211,7 @@ function readOptions(app: JobOwner, options: WorkerOptions): Omit<SessionOptions
   const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "replace" } = options;
   if (!["replace", "abandon", "kill"].includes(onStuck)) throw new RangeError(`onStuck: ${onStuck}; expected replace, abandon or kill`);
   if (app.jobs.size === 0) throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
-  // Sorted, so that the application's version does not depend on the order of its imports.
+  // Sort the jobs, so that the application's version hash does not depend on the order of its imports.
   const jobs = [...app.jobs.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
   return {
     app: app.name,

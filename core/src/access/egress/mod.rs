@@ -1,8 +1,8 @@
-//! The addresses that http tasks and webhooks may reach.
+//! Restricts the IP addresses that HTTP tasks and webhooks may reach.
 //!
-//! Tasks are untrusted, but run next to things that trust their network: databases, and the metadata services of clouds, which give out
-//! credentials. Host names prove nothing, because their owner decides what they resolve to. So the check takes addresses: of the URL
-//! itself, and each one that a name resolves to, just before it is dialled.
+//! Tasks are untrusted, but they run next to services that trust their network, such as databases and cloud metadata services, which give
+//! out credentials. Checking host names would not help, because the owner of a name decides what it resolves to. So the check applies to IP
+//! addresses: to a literal address in the URL, and to each resolved address just before it is dialled.
 
 use crate::error::Rejection;
 use crate::limits;
@@ -12,21 +12,21 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-/// A range of addresses. IPv4 addresses are stored as IPv6 ones (`::ffff:a.b.c.d`), so that there is one kind of range.
+/// A range of IP addresses. IPv4 addresses are stored in their IPv6-mapped form (`::ffff:a.b.c.d`), so that one type covers both families.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Network {
     bits: u128,
     prefix: u8,
 }
 
-/// First bits of every IPv4 address.
+/// The prefix `::ffff:0:0` that every IPv4 address has in its IPv6-mapped form.
 const IPV4_MAPPED_PREFIX: u128 = 0xffff << 32;
 
 const fn is_v4(bits: u128) -> bool {
     bits >> 32 == IPV4_MAPPED_PREFIX >> 32
 }
 
-/// Whether an address can be public. For IPv6, only an eighth of the addresses is in use.
+/// Whether an address can be public. This is true for every IPv4 address, but for IPv6 only within the global unicast range `2000::/3`.
 const fn can_be_public(bits: u128) -> bool {
     is_v4(bits) || bits >> 125 == 1
 }
@@ -37,7 +37,8 @@ impl Network {
         Self { bits, prefix: 96 + prefix }
     }
 
-    /// Returns the range of an IPv6 address that is given by its first four and its last group.
+    /// Builds an IPv6 range from the first four 16-bit groups of its address, the last group, and the prefix length. The other groups are
+    /// zero.
     const fn v6(groups: [u16; 4], last: u16, prefix: u8) -> Self {
         let [a, b, c, d] = groups;
         let bits = Ipv6Addr::new(a, b, c, d, 0, 0, 0, last).to_bits();
@@ -96,7 +97,8 @@ impl FromStr for Network {
     }
 }
 
-/// Ranges that need an entry of their own, and what they are. A wider entry does not open them.
+/// Special-purpose address ranges, each with a description for error messages. To allow an address in such a range, an egress rule must
+/// list exactly that range or a part of it. Listing a wider range is not enough.
 const SPECIAL_RANGES: [(Network, &str); 17] = [
     (Network::v4(0, 0, 0, 0, 8), "unspecified"),
     (Network::v4(100, 100, 100, 200, 32), "a cloud metadata service"),
@@ -117,7 +119,7 @@ const SPECIAL_RANGES: [(Network, &str); 17] = [
     (Network::v6([0xff00, 0, 0, 0], 0, 8), "multicast"),
 ];
 
-/// Private ranges, which the base `private` adds.
+/// Private and loopback ranges. The rule `private` allows these ranges in addition to public addresses.
 const PRIVATE: [(Network, &str); 11] = [
     (Network::v4(10, 0, 0, 0, 8), "private"),
     (Network::v4(100, 64, 0, 0, 10), "private"),
@@ -132,9 +134,9 @@ const PRIVATE: [(Network, &str); 11] = [
     (Network::v6([0xfc00, 0, 0, 0], 0, 7), "private"),
 ];
 
-/// Ranges of IPv6 addresses that stand for an IPv4 address, and the position of its first bit from the right.
+/// IPv6 ranges whose addresses embed an IPv4 address. The number says how many bits to shift right to extract the IPv4 address.
 const IPV4_EMBEDDING_RANGES: [(Network, u32); 5] = [
-    // Mapped, translated, compatible, NAT64, 6to4.
+    // In order: IPv4-mapped, IPv4-translated, IPv4-compatible, NAT64, and 6to4 addresses.
     (Network { bits: IPV4_MAPPED_PREFIX, prefix: 96 }, 0),
     (Network { bits: IPV4_MAPPED_PREFIX << 16, prefix: 96 }, 0),
     (Network { bits: 0, prefix: 96 }, 0),
@@ -150,20 +152,20 @@ fn canonical_address(address: IpAddr) -> u128 {
     };
     let embedded = IPV4_EMBEDDING_RANGES.iter().find(|(network, _)| network.contains(bits));
     match embedded {
-        // `::` and `::1` stand for themselves.
+        // Exclude `::` and `::1`. They lie in the IPv4-compatible range, but embed no IPv4 address.
         Some((_, at)) if bits > 1 => IPV4_MAPPED_PREFIX | ((bits >> at) & 0xffff_ffff),
         _ => bits,
     }
 }
 
-/// The base of a [`EgressRule`].
+/// The class of addresses that an [`EgressRule`] allows in addition to its listed ranges.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 enum AddressScope {
     /// Only the listed ranges.
     Listed,
-    /// Also public addresses.
+    /// The listed ranges and all public addresses.
     Public,
-    /// Also private addresses and loopback.
+    /// The listed ranges, and all public, private and loopback addresses.
     Private,
 }
 
@@ -175,7 +177,7 @@ pub struct EgressRule {
     networks: BTreeSet<Network>,
 }
 
-/// An address that is out of reach.
+/// Error for an address that the namespace's egress rule does not allow.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the namespace does not allow requests to {address}, which is {kind}; its rule is http {reach}")]
 pub struct ForbiddenAddress {
@@ -194,10 +196,11 @@ impl EgressRule {
         Self { base, networks: BTreeSet::new() }
     }
 
-    /// Checks an address. The code that dials a name checks each address that it resolves to, and dials only the checked ones.
+    /// Checks that this rule allows an IP address. Code that connects to a host name must check each resolved address, and connect only to
+    /// addresses that passed.
     ///
     /// # Errors
-    /// Names the address, what it is, and the rule.
+    /// Fails if the address is forbidden. The error contains the address, its kind (such as "private") and the rule.
     pub fn check(&self, address: IpAddr) -> Result<(), ForbiddenAddress> {
         let bits = canonical_address(address);
         let kind_of =
@@ -217,16 +220,17 @@ impl EgressRule {
         Err(ForbiddenAddress { address, kind, reach: self.clone() })
     }
 
-    /// Checks the host of a URL, as the URL parser returns it, if it is an address. Names are only checked when they are dialled.
+    /// Checks the host of a parsed URL, if the host is an IP address. Host names always pass here, because their addresses are checked when
+    /// the connection is made.
     ///
     /// # Errors
-    /// Names the address, what it is, and the rule.
+    /// Fails if the address is forbidden. The error contains the address, its kind (such as "private") and the rule.
     pub fn check_host(&self, host: &str) -> Result<(), ForbiddenAddress> {
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         host.parse().map_or(Ok(()), |address| self.check(address))
     }
 
-    /// Checks the number of ranges.
+    /// Checks that the rule does not list too many ranges.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
         let (given, most) = (self.networks.len(), limits::ALLOW_LIST_NAMES_MAX);
         if given <= most {

@@ -35,7 +35,8 @@ pub(super) fn set(
     secret::store(ctx, ADDRESS_NAMESPACE, name, version, address, &AllowList::ANY)
 }
 
-/// Deletes a channel, unless it is a default. Tasks that name it fall back to the defaults.
+/// Deletes a channel, unless the cluster or a namespace uses it as a default. Tasks that name the deleted channel fall back to the default
+/// channels.
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
     check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
     let what = format!("channel {name:?}");
@@ -57,7 +58,7 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
 }
 
 impl ApplyContext<'_> {
-    /// Returns the channel that a field names, or rejects the field.
+    /// Returns the channel called `name`. If it does not exist, this rejects the command and reports `field` as invalid.
     pub(crate) fn require_channel(&self, field: &str, name: &str) -> Result<Channel, HandlerError> {
         if let Some(channel) = Channel::read(&self.staged, name)? {
             return Ok(channel);
@@ -71,7 +72,8 @@ impl ApplyContext<'_> {
         Err(Rejection::invalid(field, format!("channel {name:?} does not exist; {advice}")).into())
     }
 
-    /// Rejects a task whose notifications would reach no channel.
+    /// Rejects a task if it names a channel that does not exist, or if it sends end-of-run notifications to a channel that accepts only
+    /// problems.
     pub(crate) fn require_task_channels(&self, policy: &Policy) -> Result<(), HandlerError> {
         for rule in &policy.notify {
             let Some(name) = rule.target().and_then(NotifyTarget::channel) else {

@@ -1,4 +1,4 @@
-//! Adds cluster keys, and records which members have stored the newest one.
+//! Adds cluster keys, and records which members have stored the newest key.
 
 use crate::access::ClusterKeyRecord;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -8,7 +8,7 @@ use crate::ids::NodeId;
 use crate::limits;
 use crate::tables::Key;
 
-/// Adds a cluster key: the first one of a cluster, the next one of a rotation, or a new one after all copies were lost.
+/// Adds a cluster key. This happens when a cluster is created, when its key is rotated, and after all copies of the key were lost.
 pub(super) fn add(
     ctx: &mut ApplyContext<'_>,
     fingerprint: [u8; 16],
@@ -50,8 +50,8 @@ pub(super) fn add(
     Ok(Reply::Done)
 }
 
-/// Records that a member has stored the newest cluster key.
-/// A report about an older key changes nothing: the member is asked again.
+/// Records that a member has stored the newest cluster key. A confirmation for an older key is ignored, so the leader will ask that member
+/// again.
 pub(super) fn record_key_stored(ctx: &mut ApplyContext<'_>, node: NodeId, epoch: u32) -> Result<Reply, HandlerError> {
     let mut trust: ClusterKeyRecord = ctx.get(&Key::Trust)?.unwrap_or_default();
     let is_newest = epoch == trust.epoch() && !trust.keys.is_empty();

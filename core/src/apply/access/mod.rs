@@ -1,4 +1,4 @@
-//! `Access`: changes of access records. Tokens, rules of namespaces, secrets, channels and cluster keys are such records.
+//! Handles the `Access` command, which changes tokens, namespace rules, secrets, channels and cluster keys.
 
 mod calls_refused;
 mod channel;
@@ -23,7 +23,8 @@ pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
         }
         AccessChange::RevokeToken { id } => token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => token::login(ctx, *hash, *lifetime_ms),
-        // The node becomes a member later, with the cluster key that the leader gives it. That key is never in the log.
+        // Only redeem the token here. The node becomes a member later, using the cluster key that the leader gives it. That key never
+        // enters the log.
         AccessChange::Enter { .. } => ctx.redeem_token().map(|_| Reply::Done),
         AccessChange::SetNamespace { namespace, rules, generation } => {
             namespace::set(ctx, namespace, rules, *generation)
@@ -56,7 +57,7 @@ pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
             Ok(Reply::Done)
         }
     }?;
-    // Later commands of this entry see the change.
+    // Clear the cached rights, so that later commands in this log entry see the change.
     ctx.callers.clear();
     if matches!(
         change,
@@ -115,7 +116,8 @@ impl ApplyContext<'_> {
         self.meta.access_tokens -= 1;
     }
 
-    /// Uses up the caller's one-time token once. Of several calls, the first ones in the log win.
+    /// Consumes one use of the caller's one-time token. If several calls compete for the remaining uses, the calls that come first in the
+    /// log succeed.
     fn redeem_token(&mut self) -> Result<(AccessToken, TokenExchangeTerms), HandlerError> {
         let not_exchangeable =
             || Rejection::wrong_state("the token", "not a one-time token", "it can be used as it is");
@@ -131,13 +133,13 @@ impl ApplyContext<'_> {
             return Err(unauthenticated_error(problem).into());
         };
         let exchange = TokenExchangeTerms { uses_left, ..exchange };
-        // The record stays until the token expires, so that a repeated call gets its reply.
+        // Keep the record until the token expires, so that a retry of this call can still authenticate and get the original reply.
         let used = AccessToken { exchange: Some(exchange), ..token };
         self.put(&Key::AccessToken(id), &used);
         Ok((used, exchange))
     }
 
-    /// Deletes tokens that expired long ago, in bounded steps. Returns their number.
+    /// Deletes a limited batch of tokens that expired long ago. Returns how many tokens it deleted.
     pub(crate) fn prune_expired_tokens(&mut self) -> Result<u64, StorageFault> {
         let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
         let (from, to) = keys::TokenExpiry::until(until);

@@ -65,7 +65,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Counts the tasks of a namespace that use its quota.
+    /// Updates the number of tasks that count towards a namespace's quota, when a task's status changes from `old` to `new`.
     pub(crate) fn update_task_count(
         &mut self,
         old: Option<&TaskStatus>,

@@ -62,7 +62,8 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
     Ok(Reply::Done)
 }
 
-/// Creates the token of a person. The node that proposes this has checked the ID token against this generation of the provider.
+/// Creates an access token for a person who has signed on. The proposing node has already verified the ID token. `generation` is the
+/// version of the provider's settings that the node used for the verification.
 pub(super) fn sign_on(
     ctx: &mut ApplyContext<'_>,
     person: &Person,
@@ -104,7 +105,8 @@ fn make_room_for_token(ctx: &mut ApplyContext<'_>, person: &Person) -> Result<()
     Ok(())
 }
 
-/// Reads all tokens of a provider. That is bounded by the limit on tokens, and only the rare change of an admin does it.
+/// Revokes the tokens issued through `provider` to people who match `is_affected`. This reads all of the provider's tokens, which is
+/// acceptable because their number is limited and admins rarely change a provider.
 fn revoke_tokens(
     ctx: &mut ApplyContext<'_>,
     provider: &str,

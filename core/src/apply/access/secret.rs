@@ -22,7 +22,7 @@ pub(super) fn set(
     store(ctx, namespace, name, version, value, hosts)
 }
 
-/// Sets a secret, also in a namespace that the cluster reserves for itself.
+/// Stores a secret. Unlike `set`, this also accepts the cluster's internal namespaces.
 pub(super) fn store(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -35,7 +35,8 @@ pub(super) fn store(
     let key = Key::Secret(namespace, name);
     let old: Option<Secret> = ctx.get(&key)?;
     let next = old.as_ref().map_or(0, |old| old.version) + 1;
-    // The version is part of the encryption key.
+    // The new version must be the stored version plus one. A wrong version cannot be corrected here, because the value's encryption key was
+    // derived from it.
     require_unchanged("secret", name, Some(version), next)?;
     if old.is_none() {
         let most = limits::SECRETS_MAX;
@@ -57,7 +58,7 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) ->
     remove(ctx, namespace, name)
 }
 
-/// Deletes a secret, also in a namespace that the cluster reserves for itself.
+/// Deletes a secret. Unlike `delete`, this also accepts the cluster's internal namespaces.
 pub(super) fn remove(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
     if remove_if_present(ctx, namespace, name)? { Ok(Reply::Done) } else { Err(secret_not_found(namespace, name)) }
 }
@@ -85,7 +86,7 @@ pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {
     Rejection::not_found(format!("secret {name:?} in namespace {namespace:?}")).into()
 }
 
-/// Replaces the encryption of a secret after the cluster key has changed. The secret itself stays the same.
+/// Replaces a secret's ciphertext after the cluster key has changed. The plaintext stays the same.
 pub(super) fn reencrypt_secret(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,

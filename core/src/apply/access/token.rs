@@ -10,21 +10,21 @@ use crate::time::Timestamp;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// Exchanges a one-time token for a personal one with the same name and rights.
+/// Exchanges a one-time token for a personal token with the same name and rights.
 pub(super) fn login(
     ctx: &mut ApplyContext<'_>,
     hash: [u8; 32],
     lifetime_ms: Option<u64>,
 ) -> Result<Reply, HandlerError> {
     let (token, exchange) = ctx.redeem_token()?;
-    // The shorter lifetime applies. `None` stands for a token that never expires.
+    // Use the requested lifetime or the lifetime that the one-time token allows, whichever is shorter. `None` means no expiry.
     let lifetimes = [exchange.lifetime_ms, lifetime_ms];
     let lifetime_ms = lifetimes.into_iter().flatten().min();
     let personal = token.to_personal_token(lifetime_ms, hash, ctx.now());
     Ok(ctx.add_token(&personal)?)
 }
 
-/// Revokes a token. Its record is deleted, so no later command under it has an effect. Workers that use it get no new runs.
+/// Revokes a token by deleting its record. Later commands sent with this token are rejected, and workers that use it get no new runs.
 pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, HandlerError> {
     let Some(token) = ctx.access_token(id)? else {
         return Err(Rejection::not_found(format!("token {id}")).into());
@@ -33,13 +33,13 @@ pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, Handl
     Ok(Reply::Done)
 }
 
-/// Revokes all tokens except the caller's own. The work does not grow with their number.
+/// Revokes all tokens except the caller's token. It uses range deletions, so the cost does not depend on the number of tokens.
 pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     let own = match ctx.caller.principal {
         Principal::Token(id) => ctx.access_token(id)?.map(|token| (id, token)),
         Principal::Leader | Principal::Key { .. } => None,
     };
-    // Several range deletions cost more than one, but this command is rare.
+    // Delete each of the three key ranges separately. That costs more than a single range deletion, but this command is rare.
     for (from, to) in [keys::AccessToken::all(), keys::TokenExpiry::all(), keys::PersonToken::all()] {
         ctx.staged.delete_range(Table::Access, from, to);
     }
@@ -50,7 +50,7 @@ pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), Storag
     Ok(())
 }
 
-/// Records the day on which tokens were used last, so that unused ones can be found.
+/// Records the day of each token's most recent use, so that unused tokens can be found.
 pub(super) fn record_token_use(ctx: &mut ApplyContext<'_>, ids: &[u64]) -> Result<Reply, HandlerError> {
     let now = ctx.now().as_millis();
     let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));

@@ -1,4 +1,4 @@
-//! Notifications: each is stored with the change that causes it.
+//! Stores and deletes notifications. A notification is stored atomically with the change that causes it.
 
 use crate::alerts::notice::{Event, Notification};
 use crate::alerts::report::{Incident, Report, RunSummary};
@@ -11,7 +11,7 @@ use crate::tables::Key;
 use crate::task::{NotifyRule, TaskStatus};
 
 impl ApplyContext<'_> {
-    /// Notifies the receivers that want the end of every run.
+    /// Stores a notification that a run has ended, for each receiver that subscribes to the end of every run.
     pub(crate) fn notify_of_end(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
         for rule in &status.policy.notify {
             let NotifyRule::End(to) = rule else { continue };
@@ -33,7 +33,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stores a notification. The leader drops those beyond the share of their namespace.
+    /// Queues a notification for sending. If a namespace has more than its share of the queued notifications, the leader drops the excess.
     pub(crate) fn notify(&mut self, notice: &Notification) {
         self.put(&Key::Notice(self.meta.notice_tail), notice);
         self.meta.notice_tail += 1;
@@ -41,7 +41,7 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Deletes notifications, and moves the head behind those that are gone.
+/// Deletes the given notifications, and advances the head of the notification queue past the deleted entries.
 pub(crate) fn delete_notices(ctx: &mut ApplyContext<'_>, numbers: &[u64]) -> Result<Reply, HandlerError> {
     let mut count = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {

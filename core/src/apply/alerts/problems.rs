@@ -1,4 +1,4 @@
-//! Opens, announces and closes [problems](crate::alerts::problem). `Problems` and `DismissProblem`.
+//! Opens, announces and closes [problems](crate::alerts::problem). Handles the commands `Problems` and `DismissProblem`.
 
 use crate::alerts::notice::{Notification, Stage};
 use crate::alerts::problem::{Problem, ProblemId, ProblemKind};
@@ -14,7 +14,8 @@ use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
 use crate::task::{ScheduleKind, TaskState, TaskStatus};
 
-/// Opens, closes and reviews problems for the leader. Items beyond the limit are dropped, and the leader proposes them again.
+/// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX` are dropped, and the leader proposes
+/// them again.
 pub(crate) fn update(
     ctx: &mut ApplyContext<'_>,
     open: &[(ProblemId, Report)],
@@ -65,7 +66,8 @@ pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Repl
 }
 
 impl ApplyContext<'_> {
-    /// Counts a run that shows the health of its task and has finished, failed or is LOST. The caller writes `status`.
+    /// Updates a task's count of consecutive failures after a run has finished, failed or been lost, and opens or closes the task's
+    /// problem. Call this only for runs that count towards the task's health. The caller must store `status`.
     pub(crate) fn record_health(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         let recent = &mut status.recent;
         let is_counted = std::mem::replace(&mut recent.health_run, run.id.number) == run.id.number;
@@ -77,7 +79,8 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         recent.failures = recent.failures.saturating_add((!is_counted).into()).max(1);
-        // A task that runs once has no further run to wait for.
+        // Open a problem only after `alert_after` consecutive failures. A one-shot task gets its problem at once, because it has no further
+        // runs.
         if recent.failures < status.policy.alert_after && status.kind != ScheduleKind::OneShot {
             return Ok(());
         }
@@ -90,7 +93,7 @@ impl ApplyContext<'_> {
         self.open_task_problem(ProblemKind::Failing, run.id.task, status, report)
     }
 
-    /// Opens the problem of a task that has missed occurrences by accident.
+    /// Opens a problem for a task that has missed occurrences unintentionally.
     pub(crate) fn report_missed(
         &mut self,
         task: TaskId,
@@ -106,9 +109,10 @@ impl ApplyContext<'_> {
         self.open_task_problem(ProblemKind::Missed, task, status, report)
     }
 
-    /// Closes the problem of missed occurrences if a new run is the next regular one, or makes up for the last of them.
+    /// Closes the problem that reports a task's missed occurrences. It does so only if `run` is the task's next regular run, or a backfill
+    /// of the last missed occurrence.
     pub(crate) fn close_missed_problem(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
-        // Runs that are created together with the miss, or that only catch up, do not close the problem.
+        // Leave the problem open if `run` is a catch-up run, or if the missed occurrences were recorded at this very moment.
         if status.recent.missed_at.is_none_or(|at| at == self.now())
             || run.origin == RunOrigin::CatchUp
             || status.is_orphan
@@ -152,7 +156,8 @@ impl ApplyContext<'_> {
         })
     }
 
-    /// Opens a problem, or replaces its report. `report` gets the number of reports, its own included.
+    /// Opens a problem, or replaces its report if it is already open. The closure `report` receives the problem's report count, which
+    /// includes the new report.
     fn open_problem(&mut self, id: ProblemId, report: impl FnOnce(u64) -> Report) -> Result<(), StorageFault> {
         let Some(mut problem) = Problem::read(&self.staged, &id)? else {
             self.meta.problems[id.kind as usize] += 1;
@@ -168,11 +173,12 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stores a problem, and the notifications that are due about it.
+    /// Stores a problem, along with any notifications about it that are due.
     fn announce_problem(&mut self, mut problem: Problem) -> Result<(), StorageFault> {
         let now = self.now();
         let due = problem.due_announcement(&self.staged, now)?;
-        // Tell former receivers that the problem is closed for them. Their incident would otherwise stay open for ever.
+        // Send a `Closed` notification to each receiver that no longer gets this problem's notifications. Otherwise the incident in that
+        // receiver's system would stay open forever.
         for to in problem.receivers.iter().filter(|to| !due.receivers.contains(to)) {
             let mut notice = Notification::for_problem(to, &problem, Stage::Closed, now);
             notice.report.is_rerouted = true;

@@ -1,9 +1,9 @@
-//! Tasks that wait for other tasks. A *downstream* task is listed under each of its *upstream* tasks. With the schedule `after`, it becomes
-//! due when they have all ended, or when one ends with the wrong outcome. With `after_each`, it stays listed, and runs after each of their
-//! runs.
+//! Tasks that wait for other tasks. An index lists each *downstream* task under the *upstream* tasks that it waits for. With the schedule
+//! `after`, the downstream task becomes due when all upstream tasks have ended, or when an upstream task ends with the wrong outcome. With
+//! `after_each`, it stays in the index, and runs after every upstream run.
 //!
-//! A downstream task is fired like any other, so that pauses, shutdown and ledger apply to it, and a chain of failures is processed in
-//! bounded steps.
+//! A downstream task is fired like any other task. So pauses, shutdown and the ledger apply to it, and a failure spreads along a chain of
+//! tasks in bounded steps.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::dependencies::needs::needing_tasks;
@@ -18,7 +18,7 @@ use crate::tables::{Key, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 impl ApplyContext<'_> {
-    /// Finds the upstream tasks of a new task. The caller writes `status`.
+    /// Resolves and validates a new task's upstream tasks, and adds their ids to `status`. The caller must store `status`.
     pub(crate) fn find_upstreams(
         &self,
         status: &mut TaskStatus,
@@ -34,7 +34,7 @@ impl ApplyContext<'_> {
         for upstream in upstreams {
             let found = self.resolve_task_ref(upstream).and_then(|id| Ok((id, self.status(id)?)));
             let (id, upstream_status) = match found {
-                // Tasks of other namespaces look like tasks that do not exist.
+                // An upstream task must be in the same namespace. A task in another namespace is reported as unknown.
                 Ok((id, found)) if found.namespace == status.namespace => (id, found),
                 Ok(_) | Err(HandlerError::Reject(_)) => {
                     let name = match upstream {
@@ -71,7 +71,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Lists a task under its upstream tasks. The caller writes `status`.
+    /// Registers a task as a dependent of each of its upstream tasks. The caller must store `status`.
     pub(crate) fn wait_for_upstreams(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         for upstream in std::mem::take(&mut status.waits_for) {
             let Some(old) = self.find_status(upstream)? else {
@@ -84,7 +84,7 @@ impl ApplyContext<'_> {
                 // The upstream task was changed while this task was in the spool.
                 status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(upstream));
             } else if old.dependents >= limits::DEPENDENTS_MAX {
-                // Tasks in the spool were not counted when this one was submitted.
+                // The limit was checked at submission too, but that check did not count dependents that were still in the spool.
                 status.fail_reason = Some(NoRunReason::UpstreamFull(upstream));
             } else if !old.has_final_outcome() {
                 status.waits_for.push(upstream);
@@ -111,8 +111,8 @@ impl ApplyContext<'_> {
         self.make_due_for_run_to_follow(id, status)
     }
 
-    /// Returns the input from the last run of a task. `None` if that run was deleted or is a backfill: an empty input would pass for
-    /// its result.
+    /// Returns the result of an ended task's last run, as an input for downstream tasks. Returns `None` if that run was deleted or is a
+    /// backfill, because an empty input could be mistaken for the real result.
     fn input_from_ended_task(
         &self,
         id: TaskId,
@@ -126,7 +126,7 @@ impl ApplyContext<'_> {
         self.input_from(id, newest.as_ref()).map(Some)
     }
 
-    /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
+    /// Makes a task due if it has no upstream task left to wait for, or if its wait can no longer succeed.
     fn make_due_if_done_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         if status.fail_reason.is_some() {
             self.stop_waiting(id, status)?;
@@ -135,7 +135,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Removes a task from the lists of its upstream tasks. The caller writes `status`.
+    /// Unregisters a task as a dependent of its upstream tasks. The caller must store `status`.
     pub(crate) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         for upstream in std::mem::take(&mut status.waits_for) {
             self.delete(&Key::Dependent(upstream, id));
@@ -148,7 +148,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the tasks that are listed under an upstream task.
+    /// Returns the downstream tasks that wait for `upstream`.
     fn dependents(&self, upstream: TaskId) -> Result<Vec<TaskId>, StorageFault> {
         keys::Dependent::with(upstream).ids(&self.staged, limits::DEPENDENTS_MAX as usize)
     }
@@ -177,12 +177,13 @@ impl ApplyContext<'_> {
         self.find_status(downstream)?.ok_or_else(missing)
     }
 
-    /// Updates the tasks that wait for a task that has ended. The caller sets its `dependents` to 0.
+    /// Updates the downstream tasks after `upstream` has ended. The caller must set the upstream task's `dependents` to 0.
     pub(crate) fn release_dependents(&mut self, upstream: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
         let input = self.input_from_ended_task(upstream, ended)?;
         let is_dequeued = ended.state == TaskState::Terminated;
         let name = &self.name_or_id(upstream)?;
-        // A downstream task is meant to end with the schedule of its upstream task. Any other end is a surprise for its owner.
+        // It is normal for a downstream task to end when the upstream schedule runs out. If the upstream task was dequeued or orphaned
+        // instead, the owner does not expect that, so it is reported as a problem.
         let is_lost = is_dequeued || ended.is_orphan;
         let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
         for downstream in self.dependents(upstream)? {
@@ -200,14 +201,15 @@ impl ApplyContext<'_> {
                 self.record_not_followed(downstream, &mut new, MissedRange::single(self.now(), reason.clone()))?;
             }
             if new.waits_for.is_empty() {
-                // The downstream task first works off its list of upstream runs, and then ends.
+                // The downstream task does not end yet. It first runs once for each upstream run that is still in its backlog.
                 new.fail_reason = Some(reason.clone());
                 new.is_orphan = is_lost;
                 if new.next == NextRun::Never {
                     new.next = NextRun::At(self.now());
                 }
             } else if is_dequeued {
-                // Remove the name from the downstream definition, where it would seem to refer to any later task with that name.
+                // Remove the dequeued task from the downstream task's definition. Otherwise the definition would appear to refer to a later
+                // task that reuses the name.
                 let references = [TaskRef::Id(upstream), TaskRef::parse(name, &ended.namespace)];
                 self.edit_upstreams(downstream, |upstreams| upstreams.retain(|other| !references.contains(other)))?;
                 new.generation += 1;
@@ -217,7 +219,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Removes an upstream task from those that a task waits for before its only run. The caller writes `status`.
+    /// Records that a task with an `after` schedule no longer waits for the task `upstream`. The caller must store `status`.
     fn end_wait_for_upstream(
         &mut self,
         id: TaskId,
@@ -235,13 +237,14 @@ impl ApplyContext<'_> {
         self.make_due_if_done_waiting(id, status)
     }
 
-    /// Updates the tasks that wait for the task of an ended run; `kind` is that task's kind of schedule. Returns the number of tasks that
-    /// keep waiting.
+    /// Updates the downstream tasks after an upstream run has ended. `kind` is the upstream task's kind of schedule. Returns the number of
+    /// downstream tasks that keep waiting.
     pub(crate) fn update_dependents_after_run(&mut self, kind: ScheduleKind, run: &Run) -> Result<u32, StorageFault> {
         let (upstream, is_success) = (run.id.task, run.state == RunState::Finished);
         let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
         let input = self.input_from(upstream, Some(run))?;
-        // A recurring upstream task never ends, so its next run ends the wait. A backfill does not, because it repeats the past.
+        // A recurring upstream task may never end, so `after` waits only for its next run. A backfill run does not count, because it is for
+        // a past occurrence.
         let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
         let mut left = 0;
         for downstream in self.dependents(upstream)? {
@@ -278,7 +281,8 @@ impl ApplyContext<'_> {
                 let named = upstreams.iter_mut().filter(|upstream| **upstream == before);
                 named.for_each(|upstream| upstream.clone_from(&after));
             })?;
-            // An update that was derived from the old definition must not bring the old name back.
+            // Increase the downstream task's generation, so that an update based on its old definition is rejected and cannot restore the
+            // upstream task's old name.
             let old = self.dependent_status(downstream)?;
             let mut new = old.clone();
             new.generation += 1;
@@ -287,7 +291,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Updates the upstream names in the definition of a task that leaves the spool. Renames do not reach a task while it is spooled.
+    /// Updates the upstream names in a task's definition when the task leaves the spool. This is needed because renaming an upstream task
+    /// does not update spooled tasks.
     pub(crate) fn refresh_upstream_names(&mut self, id: TaskId, upstreams: &[TaskId]) -> Result<(), StorageFault> {
         let mut present = Vec::new();
         for upstream in upstreams {
@@ -298,7 +303,8 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         self.edit_upstreams(id, |written| {
-            // The lists match by position, unless an upstream task was deleted or is named twice.
+            // Pair old and new names by position. Skip the update if the lengths differ, which happens if an upstream task was deleted or
+            // is named twice.
             if written.len() == present.len() {
                 let named = written.iter_mut().zip(present).filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
                 named.for_each(|(old, new)| *old = new);
@@ -317,7 +323,7 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns how a definition names a task.
+/// Returns a reference to a task, for use in another task's definition. It uses the task's name, or its id if it has no name.
 fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
     let namespace = spec.namespace.clone();
     spec.name.clone().map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })

@@ -1,5 +1,5 @@
-//! The list of ended upstream runs for which a downstream task has yet to run ([`crate::dependencies::follow`]). Methods that take `status` leave it to
-//! the caller to write it.
+//! Maintains each downstream task's backlog: the ended upstream runs for which the task still has to run ([`crate::dependencies::follow`]).
+//! If a method changes `status`, the caller must store it.
 
 use crate::apply::ctx::ApplyContext;
 use crate::apply::runs::NewRun;
@@ -27,20 +27,20 @@ impl NewRun {
 }
 
 impl ApplyContext<'_> {
-    /// Returns the name of a task, or its id if it has none.
+    /// Returns the name of a task, or its id if it has no name.
     pub(crate) fn name_or_id(&self, id: TaskId) -> Result<String, StorageFault> {
         let task: Option<Task> = self.get(&Key::Task(id))?;
         Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
     }
 
-    /// Returns the input that a task gives to others. Only a finished run has a result: in any other run, the field holds data for the next
-    /// attempt.
+    /// Returns a task's name and the result of `run`, as an input for downstream tasks. The result is empty unless the run has finished,
+    /// because in other states `run.result` holds data for the next attempt.
     pub(crate) fn input_from(&self, task: TaskId, run: Option<&Run>) -> Result<(String, Vec<u8>), StorageFault> {
         let result = run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
         Ok((self.name_or_id(task)?, result.unwrap_or_default()))
     }
 
-    /// Appends an ended run to a downstream task's list, and makes the downstream task due.
+    /// Appends an ended upstream run to a downstream task's backlog, and makes the downstream task due.
     pub(crate) fn add_run_to_follow(
         &mut self,
         id: TaskId,
@@ -73,7 +73,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Keeps the result of an upstream task for the only run of a task. The task fails if its inputs become too large.
+    /// Stores an upstream task's result as an input for the downstream task `id`, which has the schedule `after`. The downstream task fails
+    /// if its inputs become too large.
     pub(crate) fn add_input(
         &mut self,
         id: TaskId,
@@ -106,7 +107,7 @@ impl ApplyContext<'_> {
         found.map(Some).ok_or_else(missing)
     }
 
-    /// Removes the oldest entry of a task's list, and returns it.
+    /// Removes and returns the oldest upstream run in a task's backlog.
     pub(crate) fn take_run_to_follow(
         &mut self,
         id: TaskId,
@@ -120,16 +121,17 @@ impl ApplyContext<'_> {
         Ok(oldest)
     }
 
-    /// Makes a task due for the oldest entry of its list, if there is one.
+    /// If upstream runs are waiting in the task's backlog, makes the task due. The due time is the end time of the oldest of these runs.
     pub(crate) fn make_due_for_run_to_follow(&self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         if let Some(oldest) = self.oldest_run_to_follow(id, status)? {
-            // The time may have been set back since.
+            // Cap the due time at now, because the clock may have been set back since the upstream run ended.
             status.next = NextRun::At(oldest.ended_at.min(self.now()));
         }
         Ok(())
     }
 
-    /// Empties the list of a task with a new schedule, unless the task has the schedule `after_each` both before and after the change.
+    /// Discards a task's backlog of upstream runs after its schedule has changed. The backlog is kept if both the old and the new schedule
+    /// are `after_each`.
     pub(crate) fn drop_runs_to_follow_of_old_schedule(
         &mut self,
         id: TaskId,
@@ -142,7 +144,7 @@ impl ApplyContext<'_> {
         self.drop_runs_to_follow(id, status, NoRunReason::Rescheduled)
     }
 
-    /// Empties a task's list, with one ledger line for all runs in it.
+    /// Discards a task's backlog of upstream runs, and records them as missed in a single ledger line.
     pub(crate) fn drop_runs_to_follow(
         &mut self,
         id: TaskId,
@@ -160,7 +162,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records a miss of a downstream task, and opens its problem.
+    /// Records that a downstream task has missed runs, and opens a problem for the task.
     pub(crate) fn record_not_followed(
         &mut self,
         id: TaskId,

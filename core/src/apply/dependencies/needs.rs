@@ -1,4 +1,5 @@
-//! `Release`, and the rules of the policy `needs` ([`crate::dependencies::needs`]).
+//! Implements the `Release` command and the policy `needs`, which makes a run wait for runs of other tasks
+//! ([`crate::dependencies::needs`]).
 
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use crate::apply::runs::children::end_of_grace;
@@ -18,7 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const FIELD: &str = "policy.needs";
 
-/// Stores the occurrences that a run needs. Releases it if their runs have finished, and fails it if one of them can never have a run.
+/// Records which upstream occurrences a run must wait for. If the runs for these occurrences have all finished, the waiting run may start.
+/// If a needed occurrence can never have a run, the waiting run fails.
 pub(crate) fn release(
     ctx: &mut ApplyContext<'_>,
     id: RunId,
@@ -55,9 +57,10 @@ pub(crate) fn release(
     Ok(Reply::Done)
 }
 
-/// Marks the needs of a run as met, and gives it the results. Returns the reason if they are too large.
+/// Marks a run's needs (upstream dependencies) as met, and copies the upstream results into its inputs. Returns a failure reason if the
+/// results are too large.
 fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReason> {
-    // A deleted run gives no input rather than an empty one, so that a program that reads it fails.
+    // If the upstream run was deleted, omit its input. A program that reads the input then fails, instead of using an empty value.
     let input = |state: &NeedState<'_>| Some((state.name.to_owned(), state.run.as_ref()?.result.clone()));
     let inputs: BTreeMap<_, _> = states.iter().filter_map(input).collect();
     let bytes: usize = inputs.values().map(Vec::len).sum();
@@ -71,9 +74,9 @@ fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReaso
     Ok(())
 }
 
-/// All methods that take a mutable `status` leave it to the caller to write it.
+/// If one of these methods changes `status`, the caller must store it.
 impl ApplyContext<'_> {
-    /// Checks the needs of a definition. `old` are the definition and the policies that it replaces.
+    /// Validates the policy `needs` of a new or changed task. For an update, `old` holds the previous definition and policies.
     pub(crate) fn check_needs(
         &self,
         id: TaskId,
@@ -90,7 +93,8 @@ impl ApplyContext<'_> {
             let field = if recurs { "name" } else { "schedule" };
             return refuse(field, format!("task {by} needs this task, so it must recur and have a name"));
         }
-        // The name of a dequeued task can still be needed.
+        // A task must recur if another task lists its name in `needs`. This applies to a new name too, because a name stays in `needs`
+        // after the task that had it was dequeued.
         if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
             && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
         {
@@ -112,7 +116,8 @@ impl ApplyContext<'_> {
                 return refuse(FIELD, format!("{most} tasks need task {name} already, which is the maximum"));
             }
         }
-        // A new task can close a cycle too, under the name of a dequeued one.
+        // Search for a dependency cycle. Even a new task can create a cycle, if it reuses the name of a dequeued task that other tasks
+        // still need.
         let (mut open, mut seen) = (policy.needs.clone(), BTreeSet::new());
         while let Some(name) = open.pop() {
             let found = self.find_named(namespace, &name)?;
@@ -142,7 +147,8 @@ impl ApplyContext<'_> {
         Ok(self.find_status(id)?.map(|status| (id, status)))
     }
 
-    /// Returns the needs of a run that begins to wait.
+    /// Returns the initial dependencies of a run: one unmet `Need` for each task in the policy `needs`. A manually triggered run has no
+    /// needs.
     pub(crate) fn new_needs(&mut self, status: &TaskStatus, origin: &RunOrigin) -> Result<Vec<Need>, StorageFault> {
         let mut needs = Vec::new();
         for name in status.policy.needs.iter().filter(|_| !matches!(origin, RunOrigin::Manual(_))) {
@@ -158,16 +164,18 @@ impl ApplyContext<'_> {
         Ok(needs)
     }
 
-    /// Returns the end of a wait for needs that begins now.
+    /// Returns the time until which a run may wait for the upstream runs that it needs, if it starts waiting now.
     pub(crate) fn end_of_wait_for_needs(&self, status: &TaskStatus, run: &Run) -> Timestamp {
         deadline(run).unwrap_or_else(|| match status.next {
             NextRun::At(next) if run.waits_until_next_occurrence() && next > self.now() => next,
-            // Without any grace, the leader still gets the time to look at the run.
+            // Wait for a minimum time even if the grace period is zero, so that the leader can check whether the run's upstream
+            // dependencies are met.
             _ => end_of_grace(status, self.now()).max(self.now().plus_millis(limits::MISSED_THRESHOLD_MS)),
         })
     }
 
-    /// Writes a run whose needs have changed. If the run was waiting for them and they are now met, it stops waiting.
+    /// Stores a run whose needs (upstream dependencies) have changed. If the run was waiting and all its needs are now met, it stops
+    /// waiting.
     fn store_needs(&mut self, status: &mut TaskStatus, old: &Run, mut run: Run) -> Result<(), StorageFault> {
         let is_released = matches!(run.state, RunState::Pending(Needing { .. })) && !run.has_unmet_needs();
         if is_released && !self.defer_if_overlapping(status, &mut run)? {
@@ -176,7 +184,7 @@ impl ApplyContext<'_> {
         self.update_run(old, &run)
     }
 
-    /// Whether a task has needs, and each of its live runs waits for them.
+    /// Whether a task has the policy `needs`, and all its live runs are waiting for upstream runs.
     pub(crate) fn are_all_live_runs_needing(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
         let is_needing = |run: &Run| matches!(run.state, RunState::Pending(Needing { .. }));
         Ok(!status.policy.needs.is_empty() && self.read_runs(task, &status.live)?.iter().all(is_needing))
@@ -187,13 +195,14 @@ impl ApplyContext<'_> {
         runs.filter_map(Result::transpose).collect()
     }
 
-    /// Returns the runs of a task that have unmet needs. Deferred ones come first: the end of a live one would change them.
+    /// Returns the task's runs that still wait for upstream runs. Deferred runs are listed before live runs, because ending a live run
+    /// would change the state of the deferred runs.
     fn read_waiting_runs(&self, task: TaskId, status: &TaskStatus) -> Result<Vec<RunId>, StorageFault> {
         let runs = self.read_runs(task, &[&status.deferred[..], &status.live].concat())?;
         Ok(runs.iter().filter(|run| run.has_unmet_needs()).map(|run| run.id).collect())
     }
 
-    /// Whether a run has waited for its needs as long as it may.
+    /// Whether a run's time limit for waiting on upstream runs has expired.
     pub(crate) fn is_wait_for_needs_over(&self, run: &Run) -> bool {
         let until = match run.state {
             RunState::Pending(Needing { until }) => Some(until),
@@ -202,14 +211,18 @@ impl ApplyContext<'_> {
         until.is_some_and(|until| until <= self.now())
     }
 
-    /// Fails a run whose needs were not met in time.
+    /// Fails a run because the upstream runs that it needs did not finish in time.
     pub(crate) fn end_wait_for_needs(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         let states = read_need_states(&self.staged, run, status)?;
         let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::summary).collect();
         self.fail_run(status, run, RunReason::NeedsUnmet(unmet))
     }
 
-    /// Ends the waits that are over, before the occurrences `times` are judged for overlap. Catch-up runs end no waits.
+    /// Fails the runs that have waited too long for upstream runs. Call this before applying the overlap policy to the new occurrences in
+    /// `times`.
+    ///
+    /// Some runs may wait until their task's next occurrence. Only an occurrence that fires on time ends such a wait; a catch-up occurrence
+    /// does not.
     pub(crate) fn end_waits_before_firing(
         &mut self,
         task: TaskId,
@@ -229,7 +242,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Applies a new definition to the task's runs that wait for their needs.
+    /// Recomputes the needs (upstream dependencies) of a task's waiting runs, after the task's definition has changed.
     pub(crate) fn update_needs_of_runs(&mut self, task: TaskId, status: &mut TaskStatus) -> Result<(), HandlerError> {
         for id in self.read_waiting_runs(task, status)? {
             let old = self.run(id)?;
@@ -244,7 +257,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Writes the new name of a task into the definitions of the tasks that need it.
+    /// After a task is renamed, updates its name in the `needs` policy of each downstream task.
     pub(crate) fn rename_in_needs(&mut self, old: &TaskSpec, new: &TaskSpec) -> Result<(), HandlerError> {
         let names = old.name.as_ref().zip(new.name.as_ref());
         let Some((from, to)) = names.filter(|(from, to)| from != to) else {
@@ -253,7 +266,7 @@ impl ApplyContext<'_> {
         for id in needing_tasks(&self.staged, &old.namespace, from)? {
             let (mut task, old) = (self.task(id)?, self.status(id)?);
             let mut status = old.clone();
-            // An update that was derived from the old definition must not bring the old name back.
+            // Increase the generation, so that an update based on the old definition is rejected and cannot restore the old name.
             status.generation += 1;
             status.policy.needs.iter_mut().filter(|name| *name == from).for_each(|name| name.clone_from(to));
             task.spec.policy.set("needs", &status.policy.needs.join(","))?;
@@ -263,7 +276,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Whether retention must keep a run, because a run that waits needs it, or is not paired yet and may need it.
+    /// Whether retention must keep `run` for a waiting downstream run. That is the case if the downstream run needs this occurrence, or if
+    /// the leader has not yet determined which occurrence it needs.
     pub(crate) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
         for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
             if !keys::Need::with(run.id.task).with(at).scan(&self.staged, 1)?.is_empty() {

@@ -25,19 +25,21 @@ pub(crate) fn delete(
     let mut runs = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let run = ctx.find_run(RunId::new(id, *number))?;
-        // The run may have been retried since the caller read it. Children go with their parent.
+        // Check that the run is still in a final state, because it may have been retried since the caller read it. Skip child runs, because
+        // they are deleted with their parent.
         if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
             ctx.delete_run(&mut status, &run)?;
             runs += 1;
             if status.is_needed {
-                // Runs that need this occurrence now depend on an earlier run of it, if there is one.
+                // Have the leader recheck the downstream runs that need this occurrence. They now depend on an earlier run for the same
+                // occurrence, if such a run exists.
                 ctx.wake_releaser(id, run.scheduled_at);
             }
         }
     }
     let mut lines = 0;
     if let Some(before) = lines_before {
-        // An earlier definition can contain a secret that was entered by mistake.
+        // Also delete the task's earlier definitions, because they can contain a secret that was entered by mistake.
         ctx.delete_revisions(id, &ctx.task(id)?, before)?;
         for (key, line) in
             keys::Ledger::with(id).records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?

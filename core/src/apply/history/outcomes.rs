@@ -1,4 +1,5 @@
-//! Writes the outcomes of occurrences ([`crate::history::outcomes`]). The callers write `status`.
+//! Writes the outcomes of occurrences ([`crate::history::outcomes`]). The methods change `status` only in memory, so their callers must
+//! store it.
 
 use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
@@ -11,7 +12,7 @@ use crate::task::{OccurrenceOutcome, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 
 impl ApplyContext<'_> {
-    /// Records the end of a run as the outcome of its occurrence. A run that was cancelled before it started replaces no outcome.
+    /// Records the end of a run as the outcome of its occurrence. If the run was cancelled before it started, an existing outcome is kept.
     pub(crate) fn record_run_outcome(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         let (task, at) = (run.id.task, run.scheduled_at);
         if status.kind != ScheduleKind::Periodic || !run.has_occurrence() {
@@ -26,7 +27,8 @@ impl ApplyContext<'_> {
         self.set_outcome(task, status, at, outcome)
     }
 
-    /// Records occurrences that did not start: first, last and count. Those that have an outcome keep it.
+    /// Records `outcome` for the `count` occurrences from `first` to `last`, for which no run started. An occurrence that already has an
+    /// outcome keeps that outcome.
     pub(crate) fn record_outcome_without_run(
         &mut self,
         task: TaskId,
@@ -71,7 +73,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds a record, and deletes up to two old ones. So the leader needs no separate cleanup for outcomes.
+    /// Adds an outcome record, and deletes up to two expired or excess records, so that the leader needs no separate cleanup for outcomes.
     fn add_outcome_record(
         &mut self,
         task: TaskId,
@@ -79,7 +81,7 @@ impl ApplyContext<'_> {
         key: &Key<'_>,
         spans: &[Span],
     ) -> Result<(), StorageFault> {
-        // A range can repeat after the clock was set back.
+        // Count the record only if its key is new, because the same range can be recorded again after the clock was set back.
         status.outcome_records += u32::from(self.get::<OutcomeRecord>(key)?.is_none());
         self.put(key, &OutcomeRecord::new(self.now(), spans));
         for _ in 0..status.outcome_records.saturating_sub(1).min(2) {

@@ -1,7 +1,7 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 //!
-//! Retention deletes only history. The current runs of a task ([`crate::task::CurrentRun`]) and ended tasks with a name stay. Neither has
-//! an entry that is due in the index of expiries, so the janitor does not come back for them.
+//! Retention deletes only history. It keeps a task's current runs ([`crate::task::CurrentRun`]) and ended tasks that have a name. These
+//! runs and tasks have no due entry in the expiry index, so the janitor (the leader's cleanup loop) does not keep revisiting them.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -15,9 +15,10 @@ use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{RetentionCursor, TaskStatus};
 use crate::time::Timestamp;
 
-/// Ended runs per read of their index. Usually one has expired.
+/// Number of ended runs to read from the index at a time. It is small, because usually only one run has expired.
 const RUNS_PER_PAGE: usize = 8;
-/// Shortest time until a needed run is looked at again, however short its retention is.
+/// If a run has expired but other tasks still need it, retention waits at least this long before it checks the run again. This minimum
+/// applies even if the retention period is shorter.
 const NEEDED_RUN_RECHECK_MS: i64 = 60_000;
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
@@ -42,7 +43,7 @@ pub(crate) fn apply_retention(
     Ok(Reply::Count { count: count + dropped, more: more || is_cut })
 }
 
-/// Deletes what has expired of a task. Returns whether anything has changed.
+/// Deletes a task's expired runs, or the whole task if it has expired. Returns whether anything has changed.
 fn prune_task(ctx: &mut ApplyContext<'_>, id: TaskId, too_many: bool) -> Result<bool, HandlerError> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
@@ -62,9 +63,11 @@ fn prune_task(ctx: &mut ApplyContext<'_>, id: TaskId, too_many: bool) -> Result<
     Ok(true)
 }
 
-/// Deletes the expired runs with one outcome, and finds the next expiry. The caller writes `status`.
+/// Deletes a task's expired runs that have the given outcome, and finds the next expiry time. The caller must store `status`.
 ///
-/// Runs do not end in the order of their numbers. But none ends before a run with a lower number was due, so the walk stops there.
+/// The scan goes by run number, although runs can end out of order. It tracks the earliest end time among the runs that it keeps, and stops
+/// at the first run that was due at or after that time. No later run can have ended earlier, because a run's due time is a lower bound for
+/// the end times of all higher-numbered runs.
 fn expire_runs(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -82,7 +85,8 @@ fn expire_runs(
         let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
             let run = ctx.listed_run(RunId::new(id, number))?;
-            // A needed run stays for another period. Later runs of other tasks pair with the newest occurrence.
+            // Keep a run for another retention period if other tasks need it. That includes the run for the newest occurrence, because
+            // future downstream runs will depend on it.
             let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
             let ended_at = match run.ended_at.unwrap_or(until) {
                 at if at <= until && (is_newest || ctx.is_awaited(status, &run)?) => {
@@ -108,7 +112,8 @@ fn expire_runs(
             }
             let bounds = RetentionCursor { number, ended_at }.merge(left);
             left = Some(bounds);
-            // Runs that ended in the future are from before the clock was set back, and say nothing about later ones.
+            // Stop if this run was scheduled at or after `bounds.ended_at`, because the remaining runs cannot have ended before that time.
+            // Keep scanning if that time is in the future, because it was then recorded before the clock was set back.
             if run.scheduled_at >= bounds.ended_at && bounds.ended_at <= ctx.now() {
                 is_done = true;
                 break;
@@ -119,21 +124,22 @@ fn expire_runs(
             return Ok(());
         }
     }
-    // The next `Retain` continues here. But if this step has deleted nothing, it waits until one of the kept runs expires.
+    // Save the position from which the next `Retain` continues. If this step deleted nothing, retention next visits the task when one of
+    // its remaining runs expires.
     let rest = has_deleted.then_some(RetentionCursor { number: next, ..oldest });
     *status.retention_cursor_mut(outcome) = rest.map(|rest| rest.merge(left)).or(left);
     Ok(())
 }
 
-/// Deletes an ended task and everything that belongs to it. One with many runs takes several steps. Of a task that is kept for its name,
-/// it only ends the LOST runs.
+/// Deletes an ended task and everything that belongs to it. Deleting a task with many runs takes several calls. If the task must be kept
+/// because it has a name, this only ends its LOST runs.
 fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
     let mut status = old.clone();
     for number in &old.lost {
         if ctx.is_command_change_limit_reached() {
             break;
         }
-        // The retention period has ended without a report, so the lost run fails.
+        // Fail the lost run, because its worker did not report a result within the retention period.
         if let Some(run) = ctx.find_run(RunId::new(id, *number))? {
             ctx.stop_run(&mut status, &run, StopReason::NeverReported)?;
         }
@@ -162,7 +168,7 @@ fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -
         }
     }
     if status.finished_kept > 0 || status.failed_kept > 0 || status.outcome_records > 0 || !status.lost.is_empty() {
-        // More runs than one step deletes: a later step deletes the task.
+        // The task has more history than one step can delete, so leave the rest and the task itself to a later step.
         return Ok(ctx.update_status(id, old, &status)?);
     }
     for line in status.ledger_lines.saturating_sub(limits::LEDGER_LINES_MAX)..status.ledger_lines {
@@ -172,7 +178,7 @@ fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -
     ctx.delete_task(id)
 }
 
-/// Deletes expired replies: counts them, then deletes them as one range.
+/// Deletes the expired replies that were stored for retried requests. It counts them first, and then deletes them as one key range.
 fn prune_stored_replies(ctx: &mut ApplyContext<'_>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
     const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
     let (from, to) = keys::ClientRequest::until(until);

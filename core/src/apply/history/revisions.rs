@@ -10,7 +10,7 @@ use crate::task::{DefinitionChange, Task, TaskSpec};
 use crate::time::Timestamp;
 
 impl ApplyContext<'_> {
-    /// Gives a task another definition, and keeps the old one. Returns the new record.
+    /// Replaces a task's definition, and keeps the old definition as a revision. Returns the new task record.
     pub(crate) fn replace_definition(&mut self, id: TaskId, old: Task, spec: TaskSpec) -> Result<Task, StorageFault> {
         if spec == old.spec {
             return Ok(old);
@@ -40,7 +40,8 @@ impl ApplyContext<'_> {
         Ok(task)
     }
 
-    /// Deletes the definitions of a task that were replaced before an instant, and all older ones.
+    /// Deletes a task's old definitions. A definition is deleted if it was replaced earlier than `before`, and all older definitions are
+    /// deleted with it.
     pub(crate) fn delete_revisions(&mut self, id: TaskId, task: &Task, before: Timestamp) -> Result<(), StorageFault> {
         let mut replaced_at = task.change.as_ref().map_or(Timestamp::MAX, |change| change.at);
         for (earlier, _) in read_revisions(&self.staged, id, task)? {

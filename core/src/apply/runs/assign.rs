@@ -1,4 +1,4 @@
-//! `Assign` and `Grant`: assigns runs to sessions, and grants the start of attempts.
+//! Handles `Assign`, which assigns runs to worker sessions, and `Grant`, which permits an assigned attempt to start.
 
 use super::begin_attempt;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -19,7 +19,8 @@ use crate::{hash, limits};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// Assigns runs to sessions. The state may have changed since the plan, so each item is checked again; a rejected item changes nothing.
+/// Assigns runs to worker sessions. Each item is checked again, because the state may have changed since the leader planned the assignment.
+/// A rejected item changes nothing.
 pub(crate) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
@@ -48,7 +49,8 @@ pub(crate) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result
     Ok(Reply::Assigned(tokens))
 }
 
-/// Assigns the run of the task that the previous command of this entry has created. A repeated or rejected `Submit` creates none.
+/// Assigns the first run of a task that was submitted by the previous command in this log entry. If that `Submit` was a duplicate or was
+/// rejected, nothing is assigned.
 pub(crate) fn assign_run_of_submitted_task(
     ctx: &mut ApplyContext<'_>,
     session: SessionId,
@@ -116,7 +118,7 @@ fn assign_one(
         RunState::Running { token, session: holder }
     };
     new.reason = RunReason::None;
-    // Children are not counted, because the start of their parent was counted already.
+    // Leave child runs out of the start statistics, because their parent's start was already counted.
     let is_first_start = old.attempts_count == 0 && old.child.is_none();
     begin_attempt(&mut new, token, session, &status.policy, lease_ms, item.prefetch, ctx.now());
     ctx.update_run(&old, &new)?;
@@ -132,10 +134,11 @@ fn assign_one(
     Ok(Some(token))
 }
 
-/// Lets an attempt start. From now on it may run, and has its own lease. Repeated requests get the same reply.
+/// Permits an assigned attempt to start. From now on, the attempt may be running, and it has its own lease. Repeated requests get the same
+/// reply.
 ///
-/// The worker records the start in its journal before it asks, and sends the journal's position. If the journal is shorter later on, it has
-/// lost this record.
+/// The worker records the start in its journal before it asks, and sends the journal's position. If the worker later reports a shorter
+/// journal, the cluster knows that the start record was lost.
 pub(crate) fn grant(
     ctx: &mut ApplyContext<'_>,
     id: RunId,

@@ -1,4 +1,5 @@
-//! `Backfill`: creates runs for past occurrences, which the leader computed from the given generation.
+//! Handles `Backfill`, which creates runs for past occurrences. The leader computes their times, and the command states which generation of
+//! the task it used.
 
 use super::{InitialRunState, NewRun};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -64,7 +65,8 @@ pub(crate) fn backfill(
     Ok(Reply::Backfilled { runs: created, left_out: (asked - times.len()) as u64 })
 }
 
-/// Returns the occurrences that have not finished and have no unfinished run. A LOST run is unfinished: it may still run.
+/// Returns the occurrences in `times` that still need a run. An occurrence is left out if it has succeeded or has an unfinished run. A LOST
+/// run counts as unfinished, because it may still be running.
 fn open_occurrences(
     ctx: &ApplyContext<'_>,
     id: TaskId,

@@ -21,7 +21,7 @@ pub(crate) fn cancel_all(
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
-    // Deferred runs come first: the end of a live one would start them.
+    // Cancel the deferred runs first, because ending a live run would start a deferred run.
     let numbers = old.deferred.iter().chain(&old.live).chain(&old.lost);
     let mut runs = Vec::new();
     let mut status = old.clone();

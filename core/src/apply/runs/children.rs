@@ -1,7 +1,8 @@
 //! `Expand`, and the life cycle of child runs ([`crate::run::children`]).
 //!
 //! One command creates all children of a parent, so a change of leader cannot leave some of them out. The parent ends in the same step as
-//! its last child. A child whose worker cannot take it is [`Absent`]; each change of a worker updates its waiting children.
+//! its last child. A child is [`Absent`] while its worker cannot run it. Whenever a worker's availability changes, the children that wait
+//! for this worker are updated.
 
 use super::retry::begin_new_round;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
@@ -19,10 +20,12 @@ use crate::time::Timestamp;
 use crate::workers::fleet::find_worker_absence;
 use std::collections::BTreeSet;
 
-/// Children of a parent that are deleted one by one. More are deleted as a range, which is one change but slows later reads.
+/// Maximum number of child runs that are deleted individually. If a parent has more children, they are deleted as a key range, which counts
+/// as one change but slows later reads.
 const CHILDREN_DELETED_SINGLY_MAX: u32 = 64;
 
-/// Creates the children of a ready parent. A retried parent keeps its workers, and revives the children that have not finished.
+/// Creates a child run for each of `workers`, under a parent run that is ready. If the parent is being retried, it keeps its original
+/// workers, and only the children that did not succeed run again.
 pub(crate) fn expand(
     ctx: &mut ApplyContext<'_>,
     id: RunId,
@@ -65,7 +68,7 @@ pub(crate) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
 fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Run {
     let id = RunId::new(parent.id.task, number);
     let mut run = Run::new(id, status, parent.origin.clone(), parent.scheduled_at);
-    // The group capacity, deadline, parameters and inputs stay with the parent, so the child gets none of them.
+    // A child does not inherit the concurrency group, deadline, parameters or inputs, because the parent run holds them.
     run.policy.group =
         status.policy.parallel.map(|limit| ConcurrencyGroup { name: parallel_group_name(id.task), limit });
     run.policy.rate = None;
@@ -81,7 +84,7 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
     run
 }
 
-/// All methods that take `status` leave it to the caller to write it.
+/// If one of these methods changes `status`, the caller must store it.
 impl ApplyContext<'_> {
     fn start_children(
         &mut self,
@@ -127,10 +130,10 @@ impl ApplyContext<'_> {
         self.settle_parent(status, id)
     }
 
-    /// Writes a new or revived child, under the overlap policy for its worker.
+    /// Stores a new or retried child run. It applies the overlap policy to the task's other child runs on the same worker.
     fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
         let is_occurrence = old.is_none() && !run.origin.is_sequential();
-        // With `queue-all`, it waits behind the earlier children and leaves them alone.
+        // With the overlap policy `queue-all`, the new child queues behind the earlier children and does not affect them.
         let is_occurrence = is_occurrence && status.policy.overlap != OverlapPolicy::QueueAll;
         let (overlap, mut obstacle) = (status.policy.overlap, None);
         for id in self.children_on_same_worker(&run)? {
@@ -157,7 +160,8 @@ impl ApplyContext<'_> {
         self.set_run(run.id, old, Some(&run))
     }
 
-    /// Returns the state of a child that begins to wait for its worker: a new one, or one that was LOST or had ended.
+    /// Returns the initial state for a child run that starts waiting for its worker. The child may be new, or it may run again after it was
+    /// LOST or had ended.
     pub(crate) fn state_for_new_child(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if status.policy.overlap != OverlapPolicy::Allow && !self.children_on_same_worker(run)?.is_empty() {
             return Ok(RunState::Pending(Deferred));
@@ -165,7 +169,8 @@ impl ApplyContext<'_> {
         self.state_for_due_run(status, run)
     }
 
-    /// Returns until when a child waits for its worker, if that cannot take it now. A child that is to be skipped does not wait.
+    /// Returns the time until which a child run waits for its unavailable worker, or `None` if the worker is available. If the child is to
+    /// be skipped instead of waiting, this returns the current time.
     pub(crate) fn end_of_wait_for_worker(
         &self,
         status: &TaskStatus,
@@ -175,7 +180,7 @@ impl ApplyContext<'_> {
         Ok(absence.map(|absence| if absence.skips_child { self.now() } else { end_of_grace(status, self.now()) }))
     }
 
-    /// Ends the wait of a child for its absent worker.
+    /// Ends a child run's wait for its worker. If the worker is still unavailable, the child is skipped or fails.
     pub(crate) fn end_wait_for_worker(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
         let new = old.clone();
         match find_worker_absence(&self.staged, old)? {
@@ -185,13 +190,14 @@ impl ApplyContext<'_> {
             Some(absence) => {
                 self.end_child(status, Some(old), new, RunState::Failed, RunReason::WorkerAbsent(absence))?
             }
-            // The worker is back. Its return updates only a limited number of children, and did not reach this one.
+            // The worker is available again, so let the child proceed. The child can still be waiting here, because a worker's return
+            // updates only a limited number of children.
             None => self.advance_due_run(status, old)?,
         }
         self.settle_parent_of(status, old)
     }
 
-    /// Updates the waiting children of a worker that has come, gone, or was drained or undrained.
+    /// Updates the child runs that wait for a worker, after the worker has connected, left, or been drained or undrained.
     pub(crate) fn update_children_of_worker(&mut self, worker: &str) -> Result<(), StorageFault> {
         for id in self.scan_run_ids(Key::worker_children_range(worker, None))? {
             let (old, Some(status)) = (self.listed_run(id)?, self.find_status(id.task)?) else {
@@ -205,7 +211,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Gives the waiting children of a task its new queue and required labels. They keep their worker, priority and group.
+    /// Copies a task's new queue and required labels to its pending child runs. The children keep their worker, priority and group.
     pub(crate) fn requeue_waiting_children(&mut self, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
         for id in self.unfinished_children_of_task(task)? {
             let old = self.listed_run(id)?;
@@ -221,7 +227,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the state of a child after a change in whether its worker can take it.
+    /// Returns the state that a child run should have, given its worker's current availability.
     fn state_for_worker_presence(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         Ok(match (run.state, self.end_of_wait_for_worker(status, run)?) {
             (RunState::Pending(Ready | Blocked), Some(until)) => RunState::Pending(Absent { until }),
@@ -246,7 +252,7 @@ impl ApplyContext<'_> {
         self.end_child(status, old, new, RunState::Terminated, reason)
     }
 
-    /// Ends a child. The caller settles its parent.
+    /// Ends a child run. The caller must then call `settle_parent`, which ends the parent if this was its last child.
     pub(crate) fn end_child(
         &mut self,
         status: &TaskStatus,
@@ -266,7 +272,8 @@ impl ApplyContext<'_> {
         self.release_deferred_child(status, &new)
     }
 
-    /// Releases the next deferred child of the same task and worker, after a child has ended or is LOST.
+    /// Called after a child run has ended or been lost. If the task has deferred children waiting for the same worker, lets the next one
+    /// proceed.
     pub(crate) fn release_deferred_child(&mut self, status: &TaskStatus, ended: &Run) -> Result<(), StorageFault> {
         let mut deferred = Vec::new();
         for id in self.children_on_same_worker(ended)? {
@@ -280,7 +287,7 @@ impl ApplyContext<'_> {
         next.map_or(Ok(()), |run| self.advance_due_run(status, &run))
     }
 
-    /// Stops the children of a parent, which ends with the last of them.
+    /// Stops all unfinished children of a parent run. The parent ends when its last child has ended.
     pub(crate) fn stop_parent(
         &mut self,
         status: &mut TaskStatus,
@@ -299,7 +306,8 @@ impl ApplyContext<'_> {
         self.settle_parent(status, old.id)
     }
 
-    /// Cancels the children that are not with a worker, and not LOST. Ends the parent if it has no others.
+    /// Cancels a parent run's pending children. Assigned, running and LOST children are not affected. If no unfinished child remains, the
+    /// parent ends too.
     pub(crate) fn cancel_waiting_children(
         &mut self,
         status: &mut TaskStatus,
@@ -315,12 +323,13 @@ impl ApplyContext<'_> {
         self.settle_parent(status, parent.id)
     }
 
-    /// Settles the parent of a child that has ended or is LOST.
+    /// Re-evaluates the parent run after `child` has ended or been lost. This may end the parent or cancel its pending children.
     pub(crate) fn settle_parent_of(&mut self, status: &mut TaskStatus, child: &Run) -> Result<(), StorageFault> {
         child.parent().map_or(Ok(()), |parent| self.settle_parent(status, parent))
     }
 
-    /// Ends a parent whose children have all ended, or applies the policy `stop_after`.
+    /// Ends a parent run if all its children have ended. Otherwise, it cancels the pending children if the number of failures has reached
+    /// `stop_after`.
     fn settle_parent(&mut self, status: &mut TaskStatus, id: RunId) -> Result<(), StorageFault> {
         let old = self.listed_run(id)?;
         let Some(mut children) = old.children else {
@@ -333,7 +342,7 @@ impl ApplyContext<'_> {
             let state = stop.map_or(children.outcome(), StopReason::end_state);
             return self.end_run(status, &old, new, state, RunReason::ChildrenEnded(children, stop));
         }
-        // A job that takes its machine down must not go on to the next machine, so LOST children count as failures.
+        // Count LOST children as failures, so that a job that crashes its machine does not go on to crash the next one.
         let failures = children.failed + children.lost;
         if children.is_stopped || children.stop_after.is_none_or(|limit| failures < limit) {
             return Ok(());
@@ -344,7 +353,7 @@ impl ApplyContext<'_> {
         self.cancel_waiting_children(status, &new, StopReason::SiblingsFailed(failures))
     }
 
-    /// Updates the counts of the parent after a change of a child.
+    /// Updates a parent run's counts of children by state, when a child changes from `old` to `new`.
     pub(crate) fn update_child_counts(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let is_counted = |run: &Run| Children::default().count_mut(run).is_some();
         let Some(id) = old.into_iter().chain(new).find(|run| is_counted(run)).and_then(Run::parent) else {
@@ -359,7 +368,7 @@ impl ApplyContext<'_> {
                 *count += 1;
             }
         }
-        // No index entry depends on the counts.
+        // Write the record directly instead of using `update_run`, because no index entry depends on the counts.
         self.put(&Key::Run(id), &parent);
         Ok(())
     }
@@ -384,7 +393,7 @@ impl ApplyContext<'_> {
         self.scan_run_ids(Key::unfinished_children_range(parent.id.task, parent.children.unwrap_or_default().numbers()))
     }
 
-    /// Returns the other children of the same task and worker that have not ended and are not LOST.
+    /// Returns the task's other child runs on the same worker as `run`. Ended and LOST children are left out.
     fn children_on_same_worker(&self, run: &Run) -> Result<Vec<RunId>, StorageFault> {
         let worker = run.required_worker().unwrap_or_default();
         let mut others = self.scan_run_ids(Key::worker_children_range(worker, Some(run.id.task)))?;

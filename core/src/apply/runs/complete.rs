@@ -1,4 +1,5 @@
-//! `Complete`, `Nack` and `NotStarted`: ends an attempt, if the worker that holds it reports its current token.
+//! Handles `Complete`, `Nack` and `NotStarted`, the reports that end an attempt. A report takes effect only if it comes from the assigned
+//! worker and carries the run's current attempt token.
 
 use super::children::end_of_grace;
 use super::{InitialRunState, end_attempt};
@@ -28,12 +29,12 @@ pub(crate) fn complete(
     report: &AttemptReport,
     result: &RunResult,
 ) -> Result<Reply, HandlerError> {
-    // The end of a run can change many downstream tasks, so the entry needs capacity for that.
+    // Check that the log entry has room for more changes, because ending a run can update many downstream tasks.
     ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
     let session = update_reporting_session(ctx, report.session, report.position)?;
     let Some(old) = ctx.find_run(id)? else {
-        // Retention has deleted the run, so there is no record to flag.
+        // Retention has already deleted the run, so only count the report as stale.
         ctx.meta.stale_reports += 1;
         return Ok(Reply::Completed { current: false });
     };
@@ -62,7 +63,8 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
         attempt.usage = result.usage.filter(|_| !is_unknown(result));
     }
     if is_unknown(result) {
-        // A restarted worker knows nothing about the attempt.
+        // The worker does not know the outcome, for example because it has restarted. It then does not know the attempt's times or output
+        // either, so do not record them.
         return;
     }
     run.started_at = Some(result.started_at);
@@ -76,7 +78,7 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     }
 }
 
-/// A late report of the lost attempt itself is still current.
+/// Whether `token` identifies the run's current attempt. For a LOST run, the lost attempt is still current, so its late report counts.
 fn is_current_attempt(run: &Run, token: AttemptToken) -> bool {
     match run.state {
         RunState::Lost { token: lost, .. } => lost == token,
@@ -88,13 +90,13 @@ fn find_attempt(run: &Run, token: AttemptToken) -> Option<&Attempt> {
     run.attempts.iter().rev().find(|attempt| attempt.token == token)
 }
 
-/// Whether another worker can reattach to the action of an attempt.
+/// Whether another worker can reattach to the attempt's running action, such as a Kubernetes Job.
 fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| attempt.can_reattach)
 }
 
-/// Checks that the attempt was assigned to the worker that reports it. Attempts too old for the record are accepted: they only change a
-/// counter.
+/// Checks that the attempt was assigned to the worker that reports it. If the attempt is so old that the run no longer lists it, the check
+/// passes, because such a report is only counted as stale.
 fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Rejection> {
     let forgotten = usize::try_from(run.attempts_count).unwrap_or(usize::MAX) > run.attempts.len();
     let older = run.attempts.first().is_none_or(|oldest| token < oldest.token);
@@ -108,7 +110,8 @@ fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Resul
     Err(Rejection::NotYours { run: run.id, token, worker: session.worker.clone() })
 }
 
-/// Records a report with an outdated token once; repeated reports are only acknowledged. The caller writes `status`.
+/// Records a report whose attempt token is outdated. If the same report arrives again, it is not recorded twice. The caller must store
+/// `status`.
 fn record_stale_report(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
@@ -117,7 +120,8 @@ fn record_stale_report(
     session: &Session,
     result: &RunResult,
 ) -> Result<(), StorageFault> {
-    // If another worker has reattached, both report the same action, so nothing has run twice.
+    // Skip a report that is already recorded. Also skip it if another worker can reattach to the attempt. In that case both workers report
+    // on the same execution, so nothing has run twice.
     if is_result_recorded(old, token) || can_other_worker_reattach(old, token) {
         return Ok(());
     }
@@ -140,22 +144,24 @@ fn record_stale_report(
     Ok(())
 }
 
-/// Whether the record of the run contains the reported end of an attempt.
+/// Whether the run has already recorded a worker's result for this attempt.
 pub(crate) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| {
         !matches!(attempt.ended, None | Some(AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Resolved))
     })
 }
 
-/// Requeues a run that its worker did not and will not start. This uses up no try. With `reconcile` it also applies to lost runs. The
-/// worker's journal must not have lost the record of the start.
+/// Requeues a run that its worker has not started and will not start. This does not use up a try. A LOST run is requeued only if
+/// `reconcile` is set. The report is rejected if the worker's journal has shrunk, because the worker may then have forgotten that it
+/// started the run.
 pub(crate) fn requeue_unstarted_run(
     ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
     reason: &str,
     reconcile: bool,
 ) -> Result<Reply, HandlerError> {
-    // A run that was cancelled ends here, which can change many downstream tasks.
+    // Check that the log entry has room for more changes. If the run was cancelled, this function ends it, and ending a run can update many
+    // downstream tasks.
     ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
     let session = update_reporting_session(ctx, report.session, report.position)?;
@@ -192,7 +198,7 @@ pub(crate) fn reclaim_run(
     with_ending_attempt(ctx, run, token, |attempt| attempt.lose_worker(cause))
 }
 
-/// Updates the task's lists after a lost run has returned. The caller writes `status`.
+/// Moves a formerly LOST run back into its task's list of live or deferred runs. The caller must store `status`.
 pub(crate) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
     if run.child.is_some() {
         return;
@@ -206,7 +212,7 @@ pub(crate) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
     }
 }
 
-/// Lets `decide` end the current attempt of a run, and writes the status of its task afterwards.
+/// Calls `decide` to end a run's current attempt, and then stores the status of the run's task.
 fn with_ending_attempt(
     ctx: &mut ApplyContext<'_>,
     old: &Run,
@@ -216,7 +222,7 @@ fn with_ending_attempt(
     ctx.change_status(old.id.task, |ctx, status| decide(EndingAttempt { ctx, status, old, new: old.clone(), token }))
 }
 
-/// The current attempt of a run, while its end is applied. Each method that consumes it decides what becomes of the run, and writes the
+/// Working state for ending a run's current attempt. Each method that takes `self` by value decides the run's next state and stores the
 /// run.
 struct EndingAttempt<'a, 'c> {
     ctx: &'a mut ApplyContext<'c>,
@@ -243,7 +249,8 @@ impl EndingAttempt<'_, '_> {
                 self.fail_run(RunReason::Failed(reported(reason)))
             }
             (Verdict::Snooze { delay_ms, reason }, _) => {
-                // With these HTTP statuses the delay is a `Retry-After`, which concerns all requests of the group.
+                // With HTTP status 429 or 503, the delay comes from `Retry-After`. It applies to all requests in the run's group, so pause
+                // the whole group.
                 if matches!(result.exit_code, Some(429 | 503)) && *delay_ms <= self.status.policy.tries.snooze_ms_max {
                     self.ctx.hold_group(self.old, *delay_ms)?;
                 }
@@ -272,13 +279,14 @@ impl EndingAttempt<'_, '_> {
         end_attempt(&mut self.new, self.token, end);
     }
 
-    /// Ends the attempt, and gives the run its try back.
+    /// Ends the attempt without counting it against the run's maximum number of tries.
     fn end_without_try(&mut self, end: AttemptEnd) {
         self.end(end);
         self.new.tries = self.new.tries.saturating_sub(1);
     }
 
-    /// Ends an attempt whose try goes on in the next one. Its action may exist, so an at-most-once action must not be started again.
+    /// Ends an attempt without using up its try, so that the next attempt continues the same try. The action may still exist remotely. If
+    /// it is at-most-once, the next attempt may only reattach to it, and must not start it again.
     fn interrupt(&mut self, end: AttemptEnd) {
         if self.can_reattach() && self.is_at_most_once() {
             self.new.reattach_try = Some(self.new.tries);
@@ -294,7 +302,7 @@ impl EndingAttempt<'_, '_> {
         self.end_run(stop.end_state(), RunReason::Stopped(stop))
     }
 
-    /// Fails the run. If the cluster was stopping it, that is the reason for its end instead.
+    /// Fails the run. If the run was already being stopped, for example by a cancellation, it ends with that stop reason instead.
     fn fail_run(self, reason: RunReason) -> Result<(), StorageFault> {
         match self.old.stopping {
             Some(stop) => self.stop_run(stop),
@@ -329,10 +337,11 @@ impl EndingAttempt<'_, '_> {
         self.requeue(delay_ms, RequeueReason::Snoozed { delay_ms, message })
     }
 
-    /// Handles an attempt that its worker ended by itself. No process is left, and the task itself has no outcome.
+    /// Handles an attempt that the worker aborted on its own initiative. The attempt's processes are gone, and the action has produced no
+    /// outcome.
     fn abandon(mut self, cause: Cause, is_shutdown: bool) -> Result<(), StorageFault> {
         if self.is_at_most_once() && !self.can_reattach() {
-            // The action has started and must not start again.
+            // Fail the run, because its at-most-once action has started and must not start again.
             return self.fail_try(cause);
         }
         if !is_shutdown {
@@ -342,7 +351,8 @@ impl EndingAttempt<'_, '_> {
         self.requeue(0, RequeueReason::Interrupted(cause))
     }
 
-    /// Handles the loss of the worker. If another worker can reattach to the action, the action goes on, and the run has lost nothing.
+    /// Handles the loss of the worker. If another worker can reattach to the action, the action keeps running, and the run is requeued
+    /// without counting a try or a loss.
     fn lose_worker(mut self, cause: Cause) -> Result<(), StorageFault> {
         if !self.can_reattach() || !matches!(self.old.state, RunState::Running { .. }) {
             return self.lose_outcome(cause);
@@ -351,7 +361,7 @@ impl EndingAttempt<'_, '_> {
         self.requeue(0, RequeueReason::AwaitsReattach(cause))
     }
 
-    /// Handles an attempt whose outcome is unknown. Losses are counted and limited apart from tries.
+    /// Handles an attempt whose outcome is unknown. Such lost attempts have their own counter and limit, separate from the tries.
     fn lose_outcome(mut self, cause: Cause) -> Result<(), StorageFault> {
         if self.old.state.is_lost() {
             self.new.reason = RunReason::OutcomeUnknown(cause);
@@ -359,7 +369,7 @@ impl EndingAttempt<'_, '_> {
         }
         let is_granted = matches!(self.old.state, RunState::Running { .. });
         if is_granted && self.is_at_most_once() {
-            // This uses up the try: the action may have been carried out, and may still be reported.
+            // Count this attempt as a try, because the worker may have carried out the action and may still report its result.
             self.end(AttemptEnd::WorkerLost);
             return self.mark_run_lost(cause);
         }
@@ -377,30 +387,31 @@ impl EndingAttempt<'_, '_> {
         }
     }
 
-    /// Lets the run wait for another attempt, after a delay.
+    /// Requeues the run, so that its next attempt can start after `delay_ms`.
     fn requeue(self, delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
         if let Some(stop) = self.old.stopping {
             return self.stop_run(stop);
         }
         if self.status.state == TaskState::Terminated {
-            // A dequeued task's run may finish, but not start again.
+            // Terminate the run, because a dequeued task must not start new attempts.
             return self.end_run(RunState::Terminated, RunReason::Dequeued(reason));
         }
         let Self { ctx, status, old, mut new, .. } = self;
         let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
-        // An action that goes on needs a worker that can reattach to it, so the run keeps its queue and placement.
+        // If the action is still running remotely, keep the run's queue and placement, because the next worker must be able to reattach to
+        // the action.
         let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_reattach);
         if new.child.is_none() && !goes_on {
             new.adopt_policy(status);
         }
         if new.policy.group != old.policy.group {
-            // The delay frees the capacity of its old group.
+            // Force a short delay, because entering the delayed state frees the run's place in its old concurrency group.
             delay = delay.max(1);
         }
         let until = ctx.now().plus_millis(delay);
         let (task, was_lost) = (new.id.task, old.state.is_lost());
         let is_deferred = if was_lost {
-            // The lost run no longer counts towards limits, and other runs may have taken its place.
+            // Apply the overlap policy again, because other runs may have started while this run was LOST.
             ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred
         } else {
             delay == 0 && ctx.defer_if_overlapping(status, &mut new)?
@@ -408,10 +419,10 @@ impl EndingAttempt<'_, '_> {
         new.has_lost_turn = was_lost && delay > 0 && new.child.is_none() && new.origin.yields();
         new.state = match (delay, old.state) {
             (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
-            // A child is bound to one worker, which may be gone by now.
+            // Compute the state again, because a child run is bound to one worker, which may be gone by now.
             (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
             (0, _) if is_deferred => RunState::Pending(Deferred),
-            // The run still uses the group capacity it got when it became ready.
+            // The run can be ready at once, because it still holds its place in the concurrency group.
             (0, state) if state.uses_capacity() && status.pause.is_none() && !ctx.lacks_worker(&new)? => {
                 RunState::Pending(Ready)
             }

@@ -1,5 +1,5 @@
-//! `Due`: makes runs ready after a delay or a rate, stops runs that have not finished in time, and ends children that have waited for their
-//! worker.
+//! Handles `Due`, which processes the expired timers of runs. It makes runs ready once their delay or rate limit allows, stops runs that
+//! have missed their deadline, and ends child runs that have waited too long for their worker.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -21,8 +21,8 @@ pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
     of_state.into_iter().chain(deadline(run)).min()
 }
 
-/// Returns when a run is stopped unless it has finished. A run that an operator backfills or retries begins after its time, and has no
-/// deadline.
+/// Returns the deadline at which an unfinished run is stopped. Backfilled and manually retried runs have no deadline, because they begin
+/// after their scheduled time.
 pub(crate) fn deadline(run: &Run) -> Option<Timestamp> {
     let cannot_be_stopped = run.stopping.is_some() || run.state.is_terminal() || run.state.is_lost();
     if cannot_be_stopped || run.tries_before.is_some() || run.origin.is_backfill() {
@@ -46,7 +46,7 @@ pub(crate) fn process_due_runs(ctx: &mut ApplyContext<'_>, runs: &[RunId]) -> Re
     Ok(Reply::Count { count, more })
 }
 
-/// Ends the wait of a run, or stops it at its deadline. Returns whether the time for that had come.
+/// Ends a run's wait, or stops the run if its deadline has passed. Returns false if nothing was due yet.
 fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
     let (task, now) = (run.id.task, ctx.now());
     let is_due = due_at(run).is_some_and(|at| at <= now);
@@ -69,7 +69,7 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
             let old = ctx.status(task)?;
             let mut status = old.clone();
             ctx.end_delay(&mut status, run)?;
-            // Most delays end without a change of the task, which saves a write.
+            // Write the task's status only if it has changed. Usually it has not, so this saves a write.
             if status != old {
                 ctx.update_status(task, &old, &status)?;
             }

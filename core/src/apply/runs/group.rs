@@ -1,7 +1,8 @@
-//! Group capacity: a run becomes ready only if its group has capacity, and is blocked in the group's own order otherwise.
+//! Enforces the limits of concurrency groups. A run becomes ready only if its group has free capacity. Otherwise the run is blocked, and
+//! waits in the group's queue.
 //!
-//! A run uses capacity from when it becomes ready, not from its assignment, so that every run in the ready list may start. The exception
-//! is a run that no worker can take: it leaves the group, and needs capacity again when a worker is found.
+//! A run takes capacity as soon as it becomes ready, before it is assigned, so that every ready run is allowed to start. As an exception, a
+//! run that no worker can execute gives up its capacity, and must acquire capacity again once a worker is found.
 
 use crate::apply::ctx::ApplyContext;
 use crate::apply::workers::worker::is_drained;
@@ -17,9 +18,10 @@ use crate::workers::session::Session;
 use std::collections::BTreeSet;
 
 impl ApplyContext<'_> {
-    /// Returns the new state of a run that is due and that no other run of its task holds up. The run waits for the first of these that
-    /// applies: its needs, its predecessor, a pause, its own worker, its group. The group comes last, so that a run that cannot start
-    /// takes no capacity from others.
+    /// Returns the next state for a due run, assuming that the task's other runs do not block it. The run may have to wait for these
+    /// things, which are checked in order: the upstream runs that it needs, an earlier task with the same name, the end of a pause, its
+    /// required worker, and capacity in its concurrency group. The group comes last, so that a run that cannot start takes no capacity from
+    /// other runs.
     pub(crate) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if run.has_unmet_needs() {
             let until = self.end_of_wait_for_needs(status, run);
@@ -38,7 +40,8 @@ impl ApplyContext<'_> {
             return Ok(RunState::Pending(Ready));
         };
         let capacity = self.group_capacity(&run.namespace, &group.name)?;
-        // Blocked runs come first. `unblock_runs` lets a run without a worker leave the group.
+        // Treat the group as full if any run is blocked, so that this run does not overtake blocked runs. A run without a suitable worker
+        // is blocked too, and `unblock_runs` later makes it ready without taking capacity.
         let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
         if is_full || self.exceeds_rate(run, capacity.reserved)? || self.lacks_worker(run)? {
             return Ok(RunState::Pending(Blocked));
@@ -52,7 +55,7 @@ impl ApplyContext<'_> {
         self.update_run(run, &Run { state, ..run.clone() })
     }
 
-    /// Whether a run of a group needs labels or a queue that no available worker has.
+    /// Whether the run is in a concurrency group and requires labels or a queue that no available worker offers.
     pub(crate) fn lacks_worker(&self, run: &Run) -> Result<bool, StorageFault> {
         if !run.is_selective_in_group() {
             return Ok(false);
@@ -68,9 +71,10 @@ impl ApplyContext<'_> {
         Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
     }
 
-    /// Frees the capacity of the ready runs that have no suitable worker any more, after this worker has left or was drained.
+    /// Frees places in concurrency groups after a worker has left or been drained. A ready run gives up its place if no remaining worker
+    /// can execute the run.
     pub(crate) fn free_capacity_of_worker(&mut self, session: &Session) -> Result<(), StorageFault> {
-        // Saves a search for each further run with the same demands.
+        // Remember the requirements that another worker can meet, to avoid searching again for each run with the same requirements.
         let mut served = BTreeSet::new();
         for id in self.scan_run_ids(keys::Selective::all())? {
             let old = self.listed_run(id)?;
@@ -95,7 +99,8 @@ impl ApplyContext<'_> {
 
     /// Updates the group's counters after a change of a run, and gives freed capacity to blocked runs.
     pub(crate) fn update_group(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
-        // A retried child gets the task's present policy `parallel`, so it can enter or leave a group.
+        // Treat a change of group as leaving the old group and joining the new group. This can happen when a child run is retried, because
+        // it then gets the task's current `parallel` policy.
         if let (Some(old), Some(new)) = (old, new)
             && old.policy.group != new.policy.group
         {
@@ -120,9 +125,11 @@ impl ApplyContext<'_> {
             reserved: before.reserved + after.2 - previous.2,
         };
         self.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
-        // A blocked run that leaves may have held up one with a higher limit.
+        // Recheck the group if a run has left its list of blocked runs. The next run in the list may have a higher concurrency limit, and
+        // so be able to start.
         let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
-        // A newly blocked run may sort first, and have a higher limit than the others. A group's first blocked run needs a rate timer.
+        // Also recheck if a run has just been blocked. That run may be first in line, and have a higher concurrency limit than the other
+        // blocked runs. And if it is the group's first blocked run, it needs a rate limit timer.
         let may_fit = capacity.blocked > before.blocked
             && capacity.taken < u64::from(group.limit)
             && (before.blocked == 0 || !self.exceeds_rate(run, capacity.reserved)?);
@@ -133,7 +140,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Ends the timer of a blocked run, and looks at its group again.
+    /// Clears a blocked run's rate limit timer, and unblocks the runs in its group that may start now.
     pub(crate) fn end_rate_timer(&mut self, old: &Run) -> Result<(), StorageFault> {
         self.set_rate_timer(old, None)?;
         let group = old.policy.group.as_ref();
@@ -168,7 +175,8 @@ impl ApplyContext<'_> {
             from = key;
             let mut new = old.clone();
             new.rate_timer = None;
-            // The last run of this step takes capacity even without a worker, so that its end unblocks the remaining runs.
+            // A run without a suitable worker normally takes none of its group's capacity. The last run of this batch (`left == 0`) takes
+            // capacity anyway, so that its end unblocks the runs that this batch did not reach.
             new.state = RunState::Pending(Ready);
             new.has_left_group = left > 0 && self.lacks_worker(&old)?;
             self.update_run(&old, &new)?;

@@ -48,7 +48,7 @@ pub(crate) enum InitialRunState {
 }
 
 impl ApplyContext<'_> {
-    /// Creates the next run of a task. The caller writes `status`.
+    /// Creates the next run of a task. The caller must store `status`.
     pub(crate) fn create_run(
         &mut self,
         task: TaskId,
@@ -88,8 +88,8 @@ impl ApplyContext<'_> {
         Ok(id)
     }
 
-    /// Releases a run for which its task has no more obstacles. It becomes ready or blocked, or is delayed to keep the minimum interval
-    /// between catch-up runs. The caller writes `status` and `run`.
+    /// Lets a run proceed once no other run of its task holds it up. The run becomes ready or blocked. A catch-up run may be delayed
+    /// instead, to keep the minimum interval between catch-up runs. The caller must store `status` and `run`.
     pub(crate) fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), StorageFault> {
         status.add_live_run(run);
         if run.origin == RunOrigin::CatchUp {
@@ -108,7 +108,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Applies the overlap policy to a run that an operator starts or repeats. The run overtakes runs that wait for their needs.
+    /// Applies the overlap policy to a run that an operator starts or retries. The task's other runs do not block this run while they are
+    /// waiting for upstream tasks.
     pub(crate) fn manual_run_state(
         &mut self,
         id: TaskId,
@@ -143,7 +144,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Ends a run and updates its task: counters, retention, and the next deferred run. The caller writes `status`.
+    /// Ends a run and updates its task: counters, retention, and the next deferred run. The caller must store `status`.
     pub(crate) fn end_run(
         &mut self,
         status: &mut TaskStatus,
@@ -204,7 +205,7 @@ impl ApplyContext<'_> {
         }
         self.release_next_deferred_run(status, new.id.task)?;
         self.update_task_state(status, Some(state));
-        // A backfill that is withdrawn leaves its occurrence as it was, so downstream tasks get no run for it.
+        // A backfill run that was cancelled before it started does not change its occurrence's outcome, so it triggers no downstream run.
         let is_withdrawn = state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
         if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
             status.dependents = self.update_dependents_after_run(status.kind, &new)?;
@@ -233,8 +234,9 @@ impl ApplyContext<'_> {
         status.ended_at = if status.state.is_ended() { Some(status.ended_at.unwrap_or(self.meta.now)) } else { None };
     }
 
-    /// Deletes the oldest ended runs beyond the task's limits: normally one per ended run. After a change of the limits there may be many,
-    /// of which each ended run deletes a part. The run that has just ended, the current runs and recently retried ones stay in addition.
+    /// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run is deleted each time a run ends. If the
+    /// limits were lowered, each call deletes only a part of the excess. The run that has just ended, the task's current runs and recently
+    /// retried runs are kept even beyond the limits.
     fn prune_ended_runs(&mut self, status: &mut TaskStatus, ended: RunId) -> Result<(), StorageFault> {
         let retention = status.policy.retention;
         let retried_since = self.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
@@ -242,12 +244,12 @@ impl ApplyContext<'_> {
             (RunOutcome::Finished, status.finished_kept, retention.finished_max),
             (RunOutcome::Failed, status.failed_kept, retention.failed_max),
         ] {
-            // The newest run always stays, because `get` and `wait` read it.
+            // Keep at least one run, because `get` and `wait` read the newest run.
             let excess = kept.saturating_sub(max.max(1)).min(limits::PRUNED_RUNS_MAX) as usize;
             let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
                 continue;
             };
-            // Usually the run at the cursor has this outcome and is the only one to delete, which saves a scan.
+            // Avoid an index scan in the common case, where only one run must be deleted and the retention cursor points at that run.
             let is_listed =
                 |run: &Run| run.child.is_none() && run.state.is_terminal() && run_outcome(run.state) == outcome;
             let runs: Vec<Run> = match self.find_run(RunId::new(ended.task, oldest.number))? {
@@ -273,7 +275,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the numbers of a task's ended runs with one outcome, from `first` on.
+    /// Returns up to `limit` run numbers, starting at `first`, for the task's runs that ended with `outcome`.
     pub(crate) fn ended_run_numbers(
         &self,
         task: TaskId,
@@ -286,7 +288,7 @@ impl ApplyContext<'_> {
         keys.iter().map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number)).collect()
     }
 
-    /// Deletes the record of an ended run, with its children. The caller writes `status`.
+    /// Deletes the record of an ended run, with its children. The caller must store `status`.
     pub(crate) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         self.set_run(run.id, Some(run), None)?;
         self.delete_children(run);
@@ -297,7 +299,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Fails a run that no worker holds. The caller writes `status`.
+    /// Fails a run that is not assigned to a worker. The caller must store `status`.
     pub(crate) fn fail_run(
         &mut self,
         status: &mut TaskStatus,
@@ -307,7 +309,8 @@ impl ApplyContext<'_> {
         self.end_run(status, run, run.clone(), RunState::Failed, reason)
     }
 
-    /// Stops a run: at once if it waits or is lost, and otherwise through its worker or its children. The caller writes `status`.
+    /// Stops a run. A pending or lost run ends at once. If the run is assigned, its worker is told to kill it. If it is a parent run, its
+    /// children are stopped. The caller must store `status`.
     pub(crate) fn stop_run(
         &mut self,
         status: &mut TaskStatus,
@@ -329,7 +332,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records occurrences that were missed for the same reason. The caller writes `status`.
+    /// Records occurrences that were missed for the same reason. The caller must store `status`.
     pub(crate) fn record_missed_occurrences(
         &mut self,
         task: TaskId,
@@ -343,8 +346,8 @@ impl ApplyContext<'_> {
         self.record_outcome_without_run(task, status, (range.first, range.last, range.count), OccurrenceOutcome::Missed)
     }
 
-    /// Records occurrences that a calendar closes. Extends the newest ledger line if they directly follow its occurrences. The caller
-    /// writes `status`.
+    /// Records occurrences that were skipped because a calendar excludes them. If they directly follow the skipped range in the newest
+    /// ledger line, that line is extended. The caller must store `status`.
     pub(crate) fn record_calendar_skipped_occurrences(
         &mut self,
         task: TaskId,
@@ -378,7 +381,7 @@ impl ApplyContext<'_> {
         )
     }
 
-    /// Records a skipped occurrence. The caller writes `status`.
+    /// Records a skipped occurrence. The caller must store `status`.
     pub(crate) fn record_skipped(
         &mut self,
         task: TaskId,
@@ -390,7 +393,8 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Adds an attempt to a run's record, which keeps only the newest ones, and the report of only the newest one.
+/// Adds an attempt to a run, and clears the previous attempt's times, exit code and output. If the list of attempts is full, the oldest
+/// attempt is dropped.
 pub(crate) fn begin_attempt(
     run: &mut Run,
     token: AttemptToken,
@@ -427,7 +431,7 @@ pub(crate) fn begin_attempt(
     });
 }
 
-/// Records how an attempt ended, if the record still has it.
+/// Records how an attempt ended. Does nothing if the run no longer lists that attempt.
 pub(crate) fn end_attempt(run: &mut Run, token: AttemptToken, end: AttemptEnd) {
     if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
         attempt.ended = Some(end);

@@ -1,7 +1,8 @@
 //! Decides which runs of a task wait for each other, by overlap policy and origin ([`crate::run::origin`]).
 //!
-//! A *regular* run is one that does not yield. It waits for at most one run of a backfill: the one that has the task's turn. Runs of a
-//! backfill that start at once take no turn, so nothing waits for them. All methods leave it to the caller to write `status`.
+//! Backfill runs *yield*, which means that they let other runs go first. All other runs are *regular*. Backfill runs normally execute one
+//! at a time, and the active backfill run has the task's *turn*. That is the only backfill run for which a regular run waits. If a backfill
+//! starts all its runs at once, they take no turn, so nothing waits for them. If a method changes `status`, the caller must store it.
 
 use super::InitialRunState;
 use super::retry::insert_sorted;
@@ -26,14 +27,15 @@ impl ApplyContext<'_> {
         } else if status.policy.task_overlap() == OverlapPolicy::Allow {
             origin.is_sequential() && self.has_obstacle_to_catch_up(task, status)?
         } else {
-            // Occurrences keep their order, also while the earlier one waits for its needs.
+            // A scheduled run waits for all of the task's live regular (non-backfill) runs, including those that are themselves waiting for
+            // upstream tasks. This keeps occurrences in order.
             origin.is_scheduled() && status.has_regular_live_run() || self.has_obstacle(task, status, None)?
         };
         Ok(if waits { InitialRunState::Deferred } else { InitialRunState::Ready })
     }
 
-    /// Whether a live run besides `except` keeps others from starting. A run lets them pass while it waits for its needs, and a
-    /// run of a backfill also while it is delayed.
+    /// Whether any live run other than `except` prevents further runs from starting. A run that waits for upstream tasks does not count,
+    /// and neither does a delayed backfill run.
     fn has_obstacle(&self, task: TaskId, status: &TaskStatus, except: Option<u64>) -> Result<bool, StorageFault> {
         let state = |number| self.listed_run(RunId::new(task, number)).map(|run| run.state);
         for number in status.regular_runs(&status.live).filter(|number| Some(*number) != except) {
@@ -47,7 +49,8 @@ impl ApplyContext<'_> {
         Ok(!matches!(state(turn)?, RunState::Pending(Delayed { .. } | Needing { .. })))
     }
 
-    /// Whether a catch-up run must wait although runs may overlap: for another one, or for the run of a backfill that is under way.
+    /// Whether a catch-up run must wait even though the task allows overlapping runs. It must wait for other catch-up runs, and for an
+    /// active backfill run.
     fn has_obstacle_to_catch_up(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
         for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
             let run = self.listed_run(RunId::new(task, number))?;
@@ -59,7 +62,8 @@ impl ApplyContext<'_> {
         Ok(false)
     }
 
-    /// Defers a live run that must not start beside another one, and returns whether it did. The caller writes `run`.
+    /// Defers a live run if the overlap policy forbids it to start alongside another run. Returns whether the run was deferred. The caller
+    /// must store `run`.
     pub(crate) fn defer_if_overlapping(&self, status: &mut TaskStatus, run: &mut Run) -> Result<bool, StorageFault> {
         let number = run.id.number;
         let is_exempt = run.child.is_some()
@@ -90,7 +94,8 @@ impl ApplyContext<'_> {
         self.update_run(old, &new)
     }
 
-    /// Releases the next deferred run if no other run is in its way: the oldest regular one, or else the oldest.
+    /// Lets the next deferred run proceed, unless another run blocks it. Regular runs go before backfill runs, and older runs before newer
+    /// runs.
     pub(crate) fn release_next_deferred_run(
         &mut self,
         status: &mut TaskStatus,
@@ -138,7 +143,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Under the policy `replace`, cancels the regular runs before a new one: deferred ones first, so that none of them starts.
+    /// If the overlap policy is `replace`, cancels the task's regular (non-backfill) runs other than `new`. Deferred runs are cancelled
+    /// first, because ending a live run would start them.
     pub(crate) fn replace_runs(
         &mut self,
         status: &mut TaskStatus,

@@ -1,4 +1,4 @@
-//! The counters of [queues](crate::run::queue), and `SettleQueue`, which retries or dismisses their failed jobs.
+//! Maintains the counters of [queues](crate::run::queue), and handles `SettleQueue`, which retries or dismisses a queue's failed jobs.
 
 use super::retry::retry;
 use super::trigger::trigger_now;
@@ -14,8 +14,8 @@ use crate::tables::codec::{Kind, encode};
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
 use crate::time::Timestamp;
 
-/// Retries or dismisses the oldest failed jobs. After the last job, it closes the problems of the queue. A retry counts only the jobs that
-/// run again, and closes nothing if it finds no failure.
+/// Retries or dismisses a batch of a queue's failed jobs, oldest first. Once no failed job is left, it closes the queue's problems. For a
+/// retry, the reply counts only the jobs that run again. A retry that finds no failed job leaves the problems open.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -42,18 +42,19 @@ pub(crate) fn settle(
     Ok(Reply::Count { count, more })
 }
 
-/// Retries or dismisses a job. Returns whether it runs again.
+/// Retries or dismisses a job. Returns whether the job will run again.
 fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
-    // Do not retry a job whose name a later job has taken: its old arguments could undo the newer work.
+    // Do not retry a job if a later job has reused its name, because running with the old arguments could undo the later job's work.
     let retries = retries && !ctx.is_superseded(id, &old)?;
     let run_again = || match old.runs_created {
-        // The job was missed.
+        // The job was missed and has no run to retry, so trigger a new run.
         0 => trigger_now(ctx, id, &[], None),
         _ => retry(ctx, RunId::new(id, old.recent.health_run)),
     };
     match retries.then(run_again) {
-        // The run was deleted, so the job can only be dismissed. A refusal has changed nothing.
+        // Dismiss the job if no retry is wanted, or if the retry was rejected because the run was deleted. A rejected retry leaves the
+        // state unchanged, so there is nothing to undo.
         None | Some(Err(HandlerError::Reject(_))) => {}
         Some(retried) => return retried.map(|_| true),
     }
@@ -65,7 +66,7 @@ fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<b
 }
 
 impl ApplyContext<'_> {
-    /// Moves a job or run from one counter to another.
+    /// Decrements the queue counter `old` and increments the counter `new`, after a job or run has changed state.
     pub(crate) fn move_queue_count(&mut self, old: Option<QueueCounter<'_>>, new: Option<QueueCounter<'_>>) {
         if old != new {
             for (counter, change) in [(old, -1), (new, 1)] {
@@ -74,7 +75,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Writes the counters. All jobs of an entry share one read and one write for each queue.
+    /// Writes the changed queue counters. The changes in a log entry are batched, so that each queue costs one read and one write.
     pub(crate) fn write_queue_counts(&mut self) -> Result<(), StorageFault> {
         let mut changes = std::mem::take(&mut self.queue_changes);
         changes.sort_by(|a, b| a.0.cmp(&b.0));

@@ -1,7 +1,8 @@
-//! Applies the [rates](crate::run::rate) of groups.
+//! Limits the [rates](crate::run::rate) at which the runs of a group start.
 //!
-//! A start counts at its assignment, which is refused beyond the rate. So that the dispatcher does not try in vain, each ready run reserves
-//! a start, and the others are blocked. Only the first blocked run has a timer, so a backlog costs nothing while it waits.
+//! A run counts against the limit when it is assigned, and an assignment that would exceed the limit is rejected. To keep the dispatcher
+//! from proposing such assignments, each ready run reserves a share of the limit, and further runs are blocked. Only the first blocked run
+//! has a timer, so a backlog costs nothing while it waits.
 
 use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
@@ -12,13 +13,15 @@ use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
 impl ApplyContext<'_> {
-    /// Returns [`StartLog::next_start`] for a run, with or without a rate.
+    /// Returns the earliest start time that the run's rate limit allows; see [`StartLog::next_start`]. If the run has no rate limit, this
+    /// is the current time.
     pub(crate) fn next_start(&self, run: &Run, reserved: u64) -> Result<Option<Timestamp>, StorageFault> {
         let Some((group, rate)) = run.rate() else {
             return Ok(Some(self.now()));
         };
         if self.time_unconfirmed {
-            // While the leader's clock is unconfirmed, a start would be logged with an old time, and stop counting too early.
+            // Postpone the run while the leader's clock is unconfirmed. Otherwise the run's start would be logged with an outdated time,
+            // and would stop counting against the rate limit too early.
             return Ok(Some(self.now().plus_millis(1)));
         }
         let mut log: StartLog = self.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();
@@ -26,18 +29,18 @@ impl ApplyContext<'_> {
         Ok(log.next_start(rate, reserved))
     }
 
-    /// Whether the rate of a run forbids a start now, if `reserved` others come first.
+    /// Whether starting the run now would exceed its rate limit, given that `reserved` other runs start first.
     pub(crate) fn exceeds_rate(&self, run: &Run, reserved: u64) -> Result<bool, StorageFault> {
         Ok(self.next_start(run, reserved)?.is_none_or(|at| at > self.now()))
     }
 
-    /// Counts a start of a run, if it has a rate.
+    /// Counts a run's start against its group's rate limit. Does nothing if the run has no rate limit.
     pub(crate) fn count_start(&mut self, run: &Run) -> Result<(), StorageFault> {
         let Some((group, rate)) = run.rate() else { return Ok(()) };
         self.change_start_log(&run.namespace, group, |log, now| log.add(rate, now))
     }
 
-    /// Stops the starts in the group of a run for a time, if it has a rate.
+    /// Blocks the group of `run` for `delay_ms`, so that none of the group's runs can start. Does nothing if the run has no rate limit.
     pub(crate) fn hold_group(&mut self, run: &Run, delay_ms: u64) -> Result<(), StorageFault> {
         let Some((group, _)) = run.rate() else { return Ok(()) };
         self.change_start_log(&run.namespace, group, |log, now| log.hold(now, delay_ms))
@@ -60,7 +63,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Deletes expired logs, and returns their number. An application may have a group for each of its customers.
+    /// Deletes the expired start logs of rate-limited groups, and returns how many it deleted. The logs could otherwise pile up, because an
+    /// application may create a group for each customer.
     pub(crate) fn prune_start_logs(&mut self) -> Result<u64, StorageFault> {
         let (from, to) = keys::StartLogExpiry::until(self.now());
         let expired = self.staged.scan(Table::Groups, &from, &to, ITEMS_PER_COMMAND_MAX)?;

@@ -1,4 +1,4 @@
-//! `Resolve`: sets the outcome of a lost run, or of one whose worker is silent.
+//! Handles `Resolve`, with which a user sets the outcome of a run that is LOST or whose worker's lease has expired.
 
 use super::complete::restore_lost_run;
 use super::{InitialRunState, end_attempt};
@@ -49,10 +49,10 @@ pub(crate) fn resolve_lost_run(
             } else if new.child.is_some() {
                 ctx.state_for_new_child(&status, &new)?
             } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
-                // The delay frees the capacity of its old group.
+                // Pass through the delayed state, because that frees the run's place in its old concurrency group.
                 RunState::Pending(Delayed { until: ctx.now() })
             } else if old.state.uses_capacity() {
-                // The run keeps the group capacity that it has.
+                // The run keeps its place in its concurrency group.
                 status.pause.as_ref().map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
             } else {
                 match ctx.manual_run_state(id.task, &status, &old.origin)? {

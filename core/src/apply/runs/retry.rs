@@ -1,4 +1,4 @@
-//! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting one.
+//! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting run.
 
 use super::InitialRunState;
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
@@ -59,7 +59,7 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     Ok(reply)
 }
 
-/// Applies changed tries and delays to the runs that wait for their next try. The caller writes `status`.
+/// Applies a changed retry policy (number of tries and delays) to the runs that wait for their next try. The caller must store `status`.
 pub(crate) fn apply_changed_tries(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -70,7 +70,7 @@ pub(crate) fn apply_changed_tries(
     let mut ids: Vec<RunId> = listed.map(|number| RunId::new(task, *number)).collect();
     ids.extend(ctx.unfinished_children_of_task(task)?);
     for id in ids {
-        // The end of a child can end others, and retention can delete those.
+        // The run may be gone by now. Failing a child earlier in this loop can end other runs, which retention may then delete.
         let Some(old) = ctx.find_run(id)? else { continue };
         let done = old.tries.saturating_sub(old.tries_before.unwrap_or(0));
         let has_failed = old.attempts.last().is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
@@ -97,7 +97,7 @@ pub(crate) fn apply_changed_tries(
     Ok(())
 }
 
-/// Gives an ended run all its tries again.
+/// Resets an ended run's counters, so that it gets the full number of tries again.
 pub(crate) fn begin_new_round(run: &mut Run) {
     run.tries_before = Some(run.tries);
     run.losses = 0;

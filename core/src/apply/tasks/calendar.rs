@@ -1,4 +1,5 @@
-//! `SetCalendar`, `DeleteCalendar` and `SourceRead`. They move no cursors: calendars are applied when an occurrence is due.
+//! Handles `SetCalendar`, `DeleteCalendar` and `SourceRead`. These commands do not change any task's next run time, because calendars are
+//! checked only when an occurrence is due.
 
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
@@ -22,10 +23,11 @@ pub(crate) fn set(
     }
     let calendar = Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
     ctx.put(&Key::Calendar(namespace, name), &calendar);
-    // A run never needs an occurrence that a calendar closes, so waiting runs may now need other occurrences.
+    // Have the leader recheck all runs that wait for upstream occurrences. A run never waits for an occurrence that a calendar excludes, so
+    // changing a calendar may change which occurrences these runs need.
     ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
     if spec.source.is_some() {
-        // The leader has read the source just before it proposed this command.
+        // Record a successful fetch, because the leader read the source just before it proposed this command.
         let status = SourceStatus::after_success(ctx.now());
         ctx.put(&Key::SourceStatus(namespace, name), &status);
     } else if old.is_some_and(|old| old.spec.source.is_some()) {
@@ -75,7 +77,7 @@ pub(crate) fn record_source_fetch_attempt(
     Ok(Reply::Done)
 }
 
-/// Numbers each change, so that `Fire` items planned before it are rejected.
+/// Increments and returns the cluster's calendar generation, so that `Fire` items that were planned with the old calendars are rejected.
 fn next_generation(ctx: &mut ApplyContext<'_>) -> u64 {
     ctx.meta.calendar_generation += 1;
     ctx.meta.calendar_generation

@@ -41,7 +41,7 @@ pub(crate) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) ->
     } else {
         ctx.stop_waiting(id, &mut status)?;
     }
-    // Runs that have not started are cancelled. Others finish, unless `kill` is set.
+    // Cancel the runs that have not started. Runs that have started may finish, unless `kill` is set.
     for number in status.deferred.clone() {
         let run = ctx.run(RunId::new(id, number))?;
         ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
@@ -54,7 +54,7 @@ pub(crate) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) ->
             ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
         }
     }
-    // A lost run may still run. Its worker is told to end it when it returns.
+    // With `kill`, also stop the LOST runs, because they may still be running. If the worker reconnects, it is told to kill them.
     for number in status.lost.clone().into_iter().filter(|_| kill) {
         let run = ctx.run(RunId::new(id, number))?;
         ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;

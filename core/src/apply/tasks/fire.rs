@@ -1,4 +1,5 @@
-//! `Fire`: turns due occurrences into runs or ledger lines and advances the cursor, in one step.
+//! Handles `Fire`. In one atomic step, it creates runs for due occurrences, records missed or skipped occurrences in the ledger, and
+//! advances the task's next run time (its cursor).
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
@@ -29,7 +30,8 @@ pub(crate) fn fire_due_tasks(
                 fire_task(ctx, leader_since, item, &old, &mut runs)?;
                 closed = closed.saturating_add(item.closed.as_ref().map_or(0, |closed| closed.count));
             }
-            // The task has changed since the plan, or the command is repeated. The ticker plans again.
+            // Skip the item, because the task has changed since the leader planned it, or because the command is a duplicate. The leader's
+            // ticker will plan again.
             Ok(_) | Err(HandlerError::Reject(_)) => refused += 1,
             Err(fault) => return Err(fault),
         }
@@ -44,7 +46,8 @@ pub(crate) fn update_backlog_period(ctx: &mut ApplyContext<'_>, has_more: bool) 
     Reply::Done
 }
 
-/// Whether the item still matches the task: same generation, cursor and calendars, no future occurrence, and an advancing cursor.
+/// Whether a planned `Fire` item can still be applied. The task's generation, cursor (next run time) and calendars must be unchanged since
+/// planning. The item must also contain no future occurrence, and must move the cursor forward.
 fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMetadata) -> bool {
     let now = meta.now;
     let calendars_fit = status.bounds.calendars.is_empty() || item.calendars == meta.calendar_generation;
@@ -82,7 +85,8 @@ fn fire_task(
     let mut status = old.clone();
     status.next = item.next;
     let mut followed = ctx.take_run_to_follow(id, &mut status)?;
-    // The leader's plan does not know that the upstream run is a backfill, which is never too late. So overrule a planned miss.
+    // If the upstream run is a backfill, create a run even if the leader planned a miss. A backfill is never too late, but the leader's
+    // plan does not know that the upstream run is a backfill.
     let in_time = followed.as_ref().filter(|run| run.is_backfill()).map(|_| FireItem {
         runs: vec![item.cursor],
         missed: None,
@@ -93,7 +97,8 @@ fn fire_task(
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
         ctx.record_missed_occurrences(id, &mut status, missed)?;
         ctx.report_missed(id, &status, missed)?;
-        // A missed job counts among the failures of its queue. With a `fail_reason`, a retry would start it without its inputs.
+        // Count a missed job as a failure in its queue, which makes it retryable. Skip this if it has a `fail_reason`, because a retry
+        // would start the job without its upstream inputs.
         if status.job_queue().is_some() && status.fail_reason.is_none() {
             status.recent.failing_since.get_or_insert(ctx.now());
         }
@@ -139,9 +144,10 @@ fn fire_task(
     Ok(())
 }
 
-/// Returns a run that has waited too long for a worker, if the task has cron's policies: overlaps, and no catching up.
+/// Returns the number of a run that has waited too long for a worker, so that the caller can skip new occurrences. This applies only to
+/// tasks that behave like cron jobs: their runs may overlap, and missed runs are skipped.
 ///
-/// Nothing else keeps such runs from piling up while their machine is down, and from starting together when it returns.
+/// Without this check, runs would pile up while their machine is down, and would all start together when it returns.
 fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) -> Result<Option<u64>, HandlerError> {
     let is_like_cron = status.kind == ScheduleKind::Periodic
         && status.policy.task_overlap() == OverlapPolicy::Allow
@@ -150,10 +156,10 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
         return Ok(None);
     }
     let now = ctx.meta.backlog_start_or_now(ctx.now());
-    // Runs start in their order, so only the newest ones need to be read.
+    // Search from the newest run, and stop at the first run that is not waiting. Runs start in order, so older runs need not be read.
     for number in status.regular_runs(&status.live).rev() {
         let run = ctx.find_run(RunId::new(id, number))?;
-        // An attempt that went to a dead worker does not count as a try.
+        // Check `tries` instead of the number of attempts, so that a run that was only assigned to a dead worker still counts as waiting.
         let Some(run) = run.filter(|run| run.state.is_ready() && run.tries == 0) else {
             break;
         };
@@ -164,10 +170,11 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
     Ok(None)
 }
 
-/// Returns why an occurrence gets no run.
+/// Returns the reason to skip an occurrence, or `None` if it gets a run.
 ///
-/// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
-/// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
+/// The overlap policy can skip the occurrence only if `may_drop` is set. The caller sets it only if the task already had a run before this
+/// `Fire` command. So catch-up runs created by the same command wait for each other instead of being skipped, whatever the policy is.
+/// Occurrences that became due while there was no leader are not skipped for overlap either.
 fn reason_to_skip(
     status: &TaskStatus,
     origin: &RunOrigin,

@@ -1,4 +1,5 @@
-//! `Move`: changes the start of a task; the leader computed the new schedule from the given generation.
+//! Handles `Move`, which changes a task's start time. The leader computes the new schedule, and the command states which generation of the
+//! task it used.
 
 use super::submit::{queue_task, task_reply};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -21,7 +22,8 @@ pub(crate) fn move_task(
     let old = ctx.status(id)?;
     reject_if_task_ended(id, &old)?;
     require_generation(id, &old, generation)?;
-    // An ended task does not protect its calendars from deletion, but a manual run can revive it.
+    // Check that the task's calendars still exist. They may have been deleted after the task ended and before a manual run made it active
+    // again.
     ctx.require_calendars(&old.namespace, &old.bounds)?;
     let stored = ctx.task(id)?;
     let mut spec = stored.spec.clone();
@@ -35,7 +37,8 @@ pub(crate) fn move_task(
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-/// Records the due occurrences of a schedule that is replaced, without those that were fired since the plan. The caller writes `status`.
+/// When a schedule is replaced, records its overdue occurrences as missed. Occurrences that have fired since the leader computed `due` are
+/// left out. The caller must store `status`.
 pub(crate) fn record_due_occurrences(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -57,8 +60,8 @@ pub(crate) fn record_due_occurrences(
     Ok(())
 }
 
-/// Gives a task another schedule, with its upstream tasks and their required outcome. A task in the spool stays there. The caller writes
-/// `status`.
+/// Gives a task a new schedule. `waits_for` holds the new upstream tasks and the outcome that they must have. A spooled task stays in the
+/// spool. The caller must store `status`.
 pub(crate) fn reschedule(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -68,12 +71,12 @@ pub(crate) fn reschedule(
     next: NextRun,
 ) -> Result<(), StorageFault> {
     if status.kind != ScheduleKind::Periodic && schedule.is_periodic() {
-        // `count` limits a recurring schedule, and is not used up by what the task did before.
+        // Reset the counter, so that runs from before the task became recurring do not use up the schedule's `count` limit.
         status.occurrences = 0;
     }
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
-    // Forget a last occurrence that lies in the future. It is from before the clock was set back.
+    // Clear `last_scheduled` if it lies in the future, which means that it was recorded before the clock was set back.
     status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());
     let is_spooled = status.state == TaskState::Spooled;
     if !is_spooled {

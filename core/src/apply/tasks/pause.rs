@@ -1,4 +1,4 @@
-//! `Pause` and `Resume`: a paused task keeps its records, but is not fired, and none of its runs gets an attempt.
+//! Handles `Pause` and `Resume`. A paused task keeps its records, but it is not fired, and its runs start no new attempts.
 
 use super::submit::{queue_task, task_reply};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -59,9 +59,9 @@ pub(crate) fn resume(
             ctx.record_missed_occurrences(id, &mut status, range)?;
         }
         if matches!(task.spec.schedule, Schedule::After { .. }) {
-            // It keeps waiting for its upstream tasks, paused or not.
+            // Nothing needs to be rescheduled, because the task kept waiting for its upstream tasks during the pause.
         } else if status.last_scheduled.is_none() || status.kind != ScheduleKind::OneShot {
-            // A task for `now` that was paused before it ran still has its occurrence.
+            // Queue the task again. This also applies to a task with the schedule `now`, if it was paused before it could run.
             queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
         }
         ctx.update_task_state(&mut status, None);
@@ -71,8 +71,8 @@ pub(crate) fn resume(
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-/// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] and
-/// [`crate::limits::UNFINISHED_CHILDREN_MAX`] limit their number.
+/// Pauses a task's due runs if the task is paused, and resumes them otherwise. [`crate::limits::LIVE_RUNS_MAX`] and
+/// [`crate::limits::UNFINISHED_CHILDREN_MAX`] limit the number of runs to update.
 fn pause_or_resume_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), HandlerError> {
     let live = status.live.iter().map(|number| RunId::new(task, *number));
     for id in live.chain(ctx.unfinished_children_of_task(task)?) {

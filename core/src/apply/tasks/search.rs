@@ -1,4 +1,5 @@
-//! `SearchedAgain`: stores the result of a repeated search for the next run time. Nothing else about the task changes.
+//! Handles `SearchedAgain`. If the search for a task's next run time gave up, the leader searches again later, and this command stores the
+//! result. Nothing else about the task changes.
 
 use super::submit::task_reply;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};

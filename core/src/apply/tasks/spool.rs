@@ -1,4 +1,5 @@
-//! `Drain` and `ClearSpool`: releases or deletes operations that were accepted while the scheduler was shut down.
+//! The spool holds operations that were accepted while the scheduler was shut down. `Drain` applies these operations, and `ClearSpool`
+//! deletes them.
 
 use super::{dequeue, submit};
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -13,7 +14,7 @@ use crate::tables::Key;
 use crate::task::{NextRun, OverlapPolicy, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Applies the oldest operations, in order, with the run times that the leader recomputed.
+/// Applies the oldest spooled operations, in order, with the run times that the leader recomputed.
 pub(crate) fn apply_spooled_operations(
     ctx: &mut ApplyContext<'_>,
     items: &[SpoolReleaseItem],
@@ -21,7 +22,7 @@ pub(crate) fn apply_spooled_operations(
     ctx.reject_if_shut_down()?;
     let mut count = 0;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        // The plan is repeated or outdated, and this operation is already applied.
+        // Skip an operation that was already applied. This happens if the command is a duplicate or is out of date.
         if item.seq < ctx.meta.spool_head {
             continue;
         }
@@ -35,7 +36,7 @@ pub(crate) fn apply_spooled_operations(
         if let SpoolAction::Enqueue(id) = op.action
             && ctx.status(id)?.generation != item.generation
         {
-            // Its schedule may have changed since the plan. The leader plans again.
+            // Stop here, because the task has changed since the leader computed its run time. The leader will compute the time again.
             break;
         }
         ctx.delete(&key);
@@ -50,7 +51,7 @@ pub(crate) fn apply_spooled_operations(
     Ok(Reply::Count { count, more })
 }
 
-/// Applies a spooled operation. If it is rejected, writes a ledger line.
+/// Applies a spooled operation. If the operation is rejected, this records the failure in the task's ledger.
 fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
     let id = op.action.task();
     ctx.by.clone_from(&op.principal);
@@ -65,7 +66,7 @@ fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> R
         // These handlers validate before they change anything, so there is nothing to roll back.
         Err(HandlerError::Reject(reject)) => {
             let Some(old) = ctx.find_status(id)? else {
-                // Its `enqueue` was cleared from the spool, so the task has no ledger to write to.
+                // The failure cannot be recorded, because the task was deleted when its `Enqueue` operation was cleared from the spool.
                 return Ok(());
             };
             let mut status = old.clone();
@@ -81,7 +82,8 @@ fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> R
     }
 }
 
-/// Returns why a manual run was rejected. The rejection itself is a sentence, which must not be stored.
+/// Returns a storable reason for the rejection of a manual run. The `Rejection` itself must not be stored, because it contains English
+/// text, which can differ between the replicas' releases.
 fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRunReason {
     match status.regular_runs(&status.live).chain(status.regular_runs(&status.deferred)).next() {
         _ if status.state == TaskState::Terminated => NoRunReason::Dequeued,
@@ -103,7 +105,7 @@ fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), 
     })
 }
 
-/// Deletes operations. With an `enqueue`, also deletes its task.
+/// Deletes the spooled operations before the sequence number `upto`. Deleting an `Enqueue` operation also deletes its task.
 pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, HandlerError> {
     let mut count = 0;
     while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
@@ -144,7 +146,8 @@ impl ApplyContext<'_> {
             self.stop_waiting(id, &mut waiting)?;
         }
         if status.dependents > 0 {
-            // An update can make others wait for a task in the spool.
+            // Release the downstream tasks as if this task had been dequeued. Even a spooled task can have downstream tasks, if they were
+            // updated to wait for it.
             waiting.state = TaskState::Terminated;
             self.release_dependents(id, &waiting)?;
         }

@@ -1,4 +1,5 @@
-//! `Submit`: accepts a task into the waiting queue, or into the spool if that is in use.
+//! Handles `Submit`, which adds a task to the waiting queue. The task goes into the spool instead if the scheduler is shut down or the
+//! spool is not empty.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
@@ -37,7 +38,8 @@ pub(crate) fn submit(
     if let Some(reply) = ctx.claim_name(id, spec, policy, first)? {
         return Ok(reply);
     }
-    // Check the quota after the name: when a file is applied again, its tasks exist already and need no quota.
+    // Check the quota only after `claim_name`, which returns early for an existing task. Otherwise, reapplying a task file could fail the
+    // quota check for tasks that already exist.
     ctx.require_task_quota(&spec.namespace)?;
     let keeps_name = spec.name.is_some() && policy.if_exists.is_none();
     if keeps_name && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
@@ -71,7 +73,7 @@ pub(crate) fn submit(
     Ok(task_reply(id, spec.name.clone(), &status))
 }
 
-/// Moves a task into the waiting queue, or creates its run if it is due now. The caller writes `status`.
+/// Moves a task into the waiting queue, or creates its run if it is due now. The caller must store `status`.
 pub(crate) fn queue_task(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -90,21 +92,22 @@ pub(crate) fn queue_task(
         && schedule.is_periodic()
         && (at..=ctx.now()).contains(&last)
     {
-        // That occurrence was fired since the leader's plan. The ticker searches for the one after it at once.
+        // The occurrence in `next` has already fired, after the leader computed `next` for this command. Setting `GaveUp` makes the ticker
+        // search for the following occurrence at once.
         status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last };
     }
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
-        // Earlier occurrences count, whatever the new start is.
+        // The task has used up its `count` limit. Changing the start time does not reset the number of occurrences.
         status.next = NextRun::Never;
     }
-    // A task that was paused in the spool waits for `resume`.
+    // Create the run at once, unless the task was paused while it was in the spool. In that case, `resume` creates the run.
     if *schedule == Schedule::Now && status.pause.is_none() {
         let now = ctx.now();
         status.next = NextRun::Never;
         status.last_scheduled = Some(now);
         status.occurrences += 1;
         let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, params: Vec::new(), inputs: Vec::new() };
-        // The task's only occurrence waits for earlier runs, instead of being skipped.
+        // If earlier runs are still active, defer this run instead of skipping it, because it is the task's only occurrence.
         let place = ctx.place_run(id, status, &new.origin)?;
         let run = ctx.create_run(id, status, new, place)?;
         ctx.replace_runs(status, run, StopReason::Replaced)?;
@@ -126,7 +129,7 @@ pub(crate) fn task_reply(id: TaskId, name: Option<String>, status: &TaskStatus) 
     }
 }
 
-/// Adds the names of the tasks that depend on a task to its reply.
+/// Adds the names of the downstream tasks to a task reply.
 pub(crate) fn with_dependents(mut reply: Reply, names: Vec<String>) -> Reply {
     if let Reply::Task { dependents, .. } = &mut reply {
         *dependents = names;

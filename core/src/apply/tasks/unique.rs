@@ -1,9 +1,11 @@
-//! Unique tasks: those with the policy [`IfExists`].
+//! Unique tasks are tasks with the policy [`IfExists`], which deduplicates submissions by name.
 //!
-//! A name has at most two tasks that have not ended: one that has started, and its *successor*, which waits for it. A further call joins
-//! the one that has not started. The name refers to the newest. An ended task that an operator retries stays outside of this order.
+//! At most two unfinished tasks share a name: a task that has started, and its *successor*, which waits for it to end. A further submission
+//! is merged into the task that has not started. The name refers to the newest task. If an operator retries an ended task, these ordering
+//! rules do not apply to that task.
 //!
-//! A unique task never takes the name of another kind of task, which would let a file run its migration again.
+//! A unique task never takes over the name of a non-unique task. Otherwise, reapplying a task file could run a one-time task, such as a
+//! migration, again.
 
 use super::move_task::reschedule;
 use super::submit::task_reply;
@@ -23,7 +25,8 @@ fn unique_tasks_key(spec: &TaskSpec) -> Key<'_> {
 }
 
 impl ApplyContext<'_> {
-    /// Gives a new task its name. Returns a reply instead if a waiting task stands for the new one.
+    /// Registers the name of a new task. If the submission is instead merged into a waiting task with the same name, this returns the reply
+    /// for that task.
     pub(crate) fn claim_name(
         &mut self,
         id: TaskId,
@@ -53,7 +56,7 @@ impl ApplyContext<'_> {
                     let has_expired = status.bounds.expires.is_some_and(|at| at < self.now());
                     return match rule {
                         IfExists::Keep if !has_expired => Ok(Some(task_reply(last, spec.name.clone(), &status))),
-                        // Only admins may change these tasks.
+                        // Do not replace a task in the nodes' internal queue, because only admins may change such tasks.
                         _ if status.queue.as_deref() == Some(NODE_QUEUE) => Err(taken(last).into()),
                         _ => self.replace_waiting_task(last, spec, policy, first).map(Some),
                     };
@@ -76,7 +79,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Gives a task another definition and time. Task and run keep their ids, which earlier callers wait for.
+    /// Replaces a waiting task's definition and start time. The task and its run keep their ids, because earlier submitters may be waiting
+    /// on these ids.
     fn replace_waiting_task(
         &mut self,
         id: TaskId,
@@ -99,7 +103,7 @@ impl ApplyContext<'_> {
                 (new.scheduled_at, new.state) = match (until, run.state) {
                     (Some(until), _) => (until, RunState::Pending(Delayed { until })),
                     (None, RunState::Pending(Delayed { .. })) => (self.now(), self.state_for_due_run(&status, &run)?),
-                    // The run keeps its place in the queue, so that frequent calls do not starve it.
+                    // The run keeps its place in the queue. Otherwise frequent resubmissions of the task could postpone the run forever.
                     (None, state) => (run.scheduled_at, state),
                 };
                 self.update_run(&run, &new)?;
@@ -109,7 +113,7 @@ impl ApplyContext<'_> {
         Ok(task_reply(id, spec.name.clone(), &status))
     }
 
-    /// Whether another task has the name of this unique one by now.
+    /// Whether the task is unique (has the policy `if_exists`) and another task has since taken over its name.
     pub(crate) fn is_superseded(&self, id: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
         if status.policy.if_exists.is_none() {
             return Ok(false);
@@ -124,7 +128,8 @@ impl ApplyContext<'_> {
         Ok(status.policy.if_exists.is_some() && self.unique_tasks(&self.unique_spec(id)?)?.get(1) == Some(&id))
     }
 
-    /// Notes the end of a unique task, and releases its successor.
+    /// Removes an ended unique task from the list of tasks that share its name. If another task with that name was waiting for it, that
+    /// task may now run.
     pub(crate) fn leave_unique_tasks(&mut self, id: TaskId) -> Result<(), StorageFault> {
         let spec = self.unique_spec(id)?;
         let other = match self.unique_tasks(&spec)?[..] {

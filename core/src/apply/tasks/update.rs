@@ -1,7 +1,7 @@
-//! `Update`: replaces the definition of a task; the caller derived it from the given generation.
+//! Handles `Update`, which replaces a task's definition. The command states the generation (version number) on which the change is based.
 //!
-//! An attempt that has started keeps the old definition. Later tries, waiting runs and future occurrences use the new one; waiting runs are
-//! requeued accordingly.
+//! An attempt that has started keeps the old definition. Later tries, waiting runs and future occurrences use the new definition, and
+//! waiting runs are requeued accordingly.
 
 use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::{task_reply, with_dependents};
@@ -34,7 +34,8 @@ pub(crate) fn update(
         require_generation(id, &old, generation)?;
     }
     if next.is_none() && (spec, policy) == (&stored.spec, &old.policy) {
-        // Nothing changes, but the reply is stored anyway, so that a repeated request cannot undo later changes by others.
+        // Return success although nothing changes, so that the reply is stored. A retry of this request then gets the stored reply, and
+        // cannot undo changes that other callers made in between.
         return Ok(Reply::Task {
             id,
             name: stored.spec.name,
@@ -169,7 +170,7 @@ fn update_name_and_label_indexes(ctx: &mut ApplyContext<'_>, id: TaskId, old: &T
     }
 }
 
-/// Requeues waiting runs according to the new policies and queue. [`limits::LIVE_RUNS_MAX`] limits their number.
+/// Requeues the task's waiting runs according to its new policies and queue. [`limits::LIVE_RUNS_MAX`] limits the number of these runs.
 fn requeue_waiting_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
     for number in status.live.iter().chain(&status.deferred) {
         let id = RunId::new(task, *number);
@@ -177,7 +178,8 @@ fn requeue_waiting_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskS
         if !old.state.is_pending() {
             continue;
         }
-        // Leaves the old group first, to free its capacity for other runs or for this one.
+        // Delete the run and add it again. Deleting frees its place in the old concurrency group, so that another run, or this run itself,
+        // can take that place.
         ctx.set_run(id, Some(&old), None)?;
         let mut new = old;
         new.adopt_policy(status);
@@ -189,7 +191,7 @@ fn requeue_waiting_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskS
     Ok(())
 }
 
-/// Rejects an update after which tasks would wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
+/// Rejects an update that would make tasks wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
 fn reject_dependency_cycle(ctx: &ApplyContext<'_>, id: TaskId, wanted: &TaskStatus) -> Result<(), HandlerError> {
     let refuse = |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Worker sessions: opened, reopened with the same journal, expired, closed.
+//! Handlers that open, reopen, expire and close worker sessions.
 
 use super::worker::{check_journal_growth, delete_absent, find_absent, load_session, remember_absent};
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -17,12 +17,13 @@ use crate::workers::session::{AbsentWorker, HeldAttemptAction, Session, WorkerCo
 use crate::{hash, limits};
 use std::collections::BTreeSet;
 
-/// Opens a session, or reopens the one with the same journal, and returns what to do with each attempt that the worker holds.
+/// Opens a worker session, or reopens the existing session that has the same journal. The reply tells the worker what to do with each
+/// attempt that it still has.
 ///
-/// A closing session is reopened too: the worker continues with the attempts that were not taken back yet.
+/// A session that is closing can be reopened too. The worker then continues with the attempts that the cluster has not taken back yet.
 ///
-/// Rejects a journal that contradicts its session, because it was restored or copied. If the worker has a new journal, the old session
-/// stays until its leases expire, because its processes may still run.
+/// Rejects a journal that contradicts what the session has recorded, because such a journal was restored or copied. If the worker has a new
+/// journal, the old session stays until its leases expire, because its processes may still run.
 pub(crate) fn open(
     ctx: &mut ApplyContext<'_>,
     mut session: Session,
@@ -66,7 +67,8 @@ pub(crate) fn open(
         }
     };
     let worker = &session.worker;
-    // Write the name for a reopened session, too: a worker with another journal may have had the name meanwhile.
+    // Point the worker name at this session even if the session was only reopened, because a worker with another journal may have taken the
+    // name in the meantime.
     ctx.put(&Key::Worker(worker), &id);
     delete_absent(ctx, worker)?;
     ctx.update_children_of_worker(worker)?;
@@ -82,8 +84,8 @@ pub(crate) fn open(
     Ok(Reply::Session { id, opened_at_position, dispositions })
 }
 
-/// Returns a job to the worker that still has its attempt after the end of the lease, unless the run has moved on. So a worker that was cut
-/// off neither repeats its work nor loses its results.
+/// Lets a reconnecting worker continue a job's attempt although the attempt's lease has expired. This is possible only if the run is still
+/// waiting for its next attempt. This way, a worker that was disconnected neither repeats its work nor loses its results.
 fn resume_lost_attempt(
     ctx: &mut ApplyContext<'_>,
     run: &mut Run,
@@ -102,7 +104,8 @@ fn resume_lost_attempt(
             ctx.state_for_due_run(&ctx.status(run.id.task)?, run)? == RunState::Pending(Ready)
         }
         RunState::Pending(Ready) => true,
-        // A rate has counted this start already.
+        // A blocked run may resume unless it has a concurrency limit. A rate limit does not matter here, because it has already counted the
+        // start of this attempt.
         RunState::Pending(Blocked) => !run.has_concurrency_limit(),
         _ => false,
     };
@@ -121,10 +124,12 @@ fn resume_lost_attempt(
     Ok(ctx.update_run(&old, run)?)
 }
 
-/// Decides the worker name of a session. A name that is in use can be taken only by a caller with the rights of its holder.
+/// Chooses the worker name for a session. A caller can take a name that is in use only if the caller has the rights of the name's current
+/// holder.
 ///
-/// If the name is taken, a temporary worker gets a suffix, so that no token blocks another by taking its name first. A machine is refused
-/// instead, because runs on each worker and drains know it by its name.
+/// If the name is not available, a temporary worker gets a suffix added to its name, so that a caller cannot lock out another caller's
+/// worker by taking its name first. A permanent worker is rejected instead, because drains and per-worker runs identify that worker by
+/// name.
 fn claim_name(ctx: &ApplyContext<'_>, session: &mut Session) -> Result<(), HandlerError> {
     if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
         let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
@@ -150,7 +155,7 @@ fn is_name_free(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFau
     Ok(holder.is_none_or(|holder| ctx.caller.can_resume_session(&holder)))
 }
 
-/// Checks that the journal of an opening continues the journal that its session knows.
+/// Checks that the journal of a reconnecting worker continues the journal that is recorded in its existing session, `live`.
 fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<(), Rejection> {
     let other = |problem: String| Err(Rejection::OtherJournal { worker: opening.worker.clone(), problem });
     match (live.position, opening.position) {
@@ -164,7 +169,7 @@ fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<
     Ok(())
 }
 
-/// Returns what a worker must do with an attempt that it holds.
+/// Decides what a worker must do with an attempt that the worker still has.
 pub fn decide_held_attempt_action(
     run: Option<&Run>,
     token: AttemptToken,
@@ -176,7 +181,7 @@ pub fn decide_held_attempt_action(
     };
     let is_current = run.state.current_attempt_and_session() == Some((token, session));
     let own = run.attempts.iter().any(|attempt| attempt.token == token && attempt.journal == journal);
-    // The worker has returned and still runs it: let it finish and report.
+    // If the run was marked as lost, but its worker has reconnected and still runs the attempt, let the worker finish and report.
     let has_returned = own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token);
     if is_current || has_returned {
         return if run.stopping.is_some() { HeldAttemptAction::Kill } else { HeldAttemptAction::Continue };
@@ -184,10 +189,11 @@ pub fn decide_held_attempt_action(
     if own && is_result_recorded(run, token) { HeldAttemptAction::Recorded } else { HeldAttemptAction::Stale }
 }
 
-/// Takes back the runs of a silent worker that cannot have started, and those whose leases have expired. Looks at a bounded number of runs;
-/// the next command continues. Deletes the session with its last run.
+/// Takes runs back from a worker that has lost contact. A run is taken back if it cannot have started, or if its lease has expired. One
+/// command examines a limited number of runs, and the next command continues with the rest. The session is deleted once it has no runs
+/// left.
 ///
-/// A session that was reopened since the leader's decision stays: its worker was told to continue.
+/// If the session was reopened after the leader decided to expire it, the session is kept, because its worker was told to continue.
 pub(crate) fn expire(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -199,12 +205,14 @@ pub(crate) fn expire(
     end_leases(ctx, id, session, since, silent_ms)
 }
 
-/// Ends all leases of a session in a restored backup, in the same bounded steps. Its worker was in contact until the backup.
+/// Ends all leases of a session that was restored from a backup. Like `expire`, it handles a limited number of runs per call. The worker is
+/// treated as having been in contact until the backup was made.
 pub(crate) fn abandon(ctx: &mut ApplyContext<'_>, id: SessionId) -> Result<Reply, HandlerError> {
     end_leases(ctx, id, load_session(ctx, id)?, ctx.now(), u64::MAX)
 }
 
-/// Ends the leases that are shorter than `silent_ms`. The worker's last contact was at `since`.
+/// Ends the leases that have expired while the worker was silent, which are those shorter than `silent_ms`. The worker's last contact was
+/// at `since`.
 fn end_leases(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -238,15 +246,15 @@ fn end_leases(
     }
     session.silence = Some(silence);
     let stays = close_or_remove(ctx, id, session)?;
-    // An earlier command may have passed over a lease that has expired by now.
+    // Another command is needed if runs remain to be examined, or if an earlier command skipped a lease that has expired since.
     let more = stays && (silence.resume.is_some() || silence.next_ms <= silence.ms);
     Ok(Reply::Count { count, more })
 }
 
-/// Closes a session at its worker's request. Takes back, in bounded steps, the runs that were assigned while the worker left. The session
-/// stays for the runs that the worker has `kept`, until it returns or their leases expire.
+/// Closes a session at its worker's request. Takes back the runs that were assigned while the worker was leaving, a limited number per
+/// command. If the worker has `kept` some runs, the session stays until the worker reconnects or the leases of these runs expire.
 ///
-/// A session that was reopened since the worker left stays: the request is late.
+/// If the session was reopened after the worker left, the request is outdated, and the session stays open.
 pub(crate) fn close(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -271,7 +279,7 @@ pub(crate) fn close(
     Ok(Reply::Count { count, more })
 }
 
-/// Returns the first runs of a session, beginning with `first`.
+/// Returns the ids of up to `most` runs that are assigned to a session, starting at the run `first`.
 fn held_run_ids(
     ctx: &ApplyContext<'_>,
     id: SessionId,
@@ -310,7 +318,7 @@ pub(crate) fn is_lease_expired(ctx: &ApplyContext<'_>, id: SessionId) -> Result<
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
-/// Returns a session whose newest opening is still `opened_at_position`.
+/// Loads a session. Rejects the command if the session was reopened after the log position `opened_at_position`.
 fn load_session_unless_reopened(
     ctx: &ApplyContext<'_>,
     id: SessionId,
@@ -339,7 +347,8 @@ fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, session: &Session) -> Resul
     Ok(())
 }
 
-/// Removes the name of a session, unless a newer session has it. Returns whether it was removed.
+/// Deletes the entry that maps a worker name to session `id`, unless a newer session has taken the name. Returns whether the entry was
+/// deleted.
 fn delete_worker_name(ctx: &mut ApplyContext<'_>, id: SessionId, worker: &str) -> Result<bool, StorageFault> {
     let worker = Key::Worker(worker);
     let is_own = ctx.get::<SessionId>(&worker)? == Some(id);

@@ -1,4 +1,5 @@
-//! `DrainWorker`, `UndrainWorker` and `ForgetWorker`: stops and resumes the assignment of runs to a worker, and forgets an absent one.
+//! Handlers for `DrainWorker` and `UndrainWorker`, which stop and resume the assignment of runs to a worker, and for `ForgetWorker`, which
+//! deletes the record of an absent worker.
 
 use crate::access::Principal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -40,7 +41,8 @@ pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Res
     Ok(Reply::Done)
 }
 
-/// Ends a drain. It also applies to another worker that takes the name.
+/// Ends a drain, so that the worker gets new runs again. Drains are stored by name, so this also affects any other worker that takes the
+/// name.
 pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
     if !is_drained(ctx, worker)? {
         require_worker(ctx, worker)?;
@@ -52,7 +54,8 @@ pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply,
     Ok(Reply::Done)
 }
 
-/// Forgets an absent worker, so that its waiting children are skipped and it gets no others. A drain of its name stays.
+/// Deletes the record of an absent worker. Child runs that wait for this worker are skipped, and no new child runs are created for it. If
+/// the worker's name is drained, it stays drained.
 pub(crate) fn forget(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
     require_worker(ctx, worker)?;
     if find_absent(ctx, worker)?.is_none() {
@@ -68,7 +71,8 @@ pub(crate) fn find_absent(ctx: &ApplyContext<'_>, worker: &str) -> Result<Option
     ctx.get(&Key::Absent(worker))
 }
 
-/// Remembers a worker whose session has ended. If its token has left too many, the one that has been absent longest is forgotten.
+/// Records a worker as absent after its session has ended. If too many absent workers use the same access token, the worker that has been
+/// absent longest is forgotten.
 pub(crate) fn remember_absent(ctx: &mut ApplyContext<'_>, absent: &AbsentWorker) -> Result<(), StorageFault> {
     let worker = &absent.session.worker;
     ctx.put(&Key::Absent(worker), absent);
@@ -85,7 +89,7 @@ pub(crate) fn remember_absent(ctx: &mut ApplyContext<'_>, absent: &AbsentWorker)
     Ok(())
 }
 
-/// Deletes what is remembered of a worker, if anything. The caller updates its children.
+/// Deletes the record of an absent worker, if the record exists. The caller must update the worker's child runs.
 pub(crate) fn delete_absent(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<(), StorageFault> {
     let Some(absent) = find_absent(ctx, worker)? else {
         return Ok(());
@@ -111,8 +115,8 @@ fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerErr
     }
 }
 
-/// Returns the reporting session and updates its journal position. Reports can arrive out of order, so a lower position is valid; the same
-/// length with another hash is not.
+/// Loads the session that sent a report, and updates its journal position. A position below the stored position is valid, because reports
+/// can arrive out of order. A position with the same length but a different hash is rejected.
 pub(crate) fn update_reporting_session(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,

@@ -1,7 +1,7 @@
-//! The parts of which keys consist, and ranges of keys that begin with the same parts.
+//! Encoding of the parts that make up a key, and ranges of keys that begin with the same parts.
 //!
-//! The bytes of a part sort like its values, and no part is a prefix of another of its type. Keys therefore sort by their parts, and
-//! all keys with the same first parts are neighbours.
+//! Encoded parts sort in the same order as their values, and no encoded value is a prefix of another value of the same type. Keys therefore
+//! sort part by part, and all keys with the same leading parts are adjacent.
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
 use crate::run::RunOutcome;
@@ -10,10 +10,10 @@ use crate::tables::audit::AuditLogPart;
 use crate::time::Timestamp;
 use std::marker::PhantomData;
 
-/// More bytes than any key without a string has.
+/// Buffer size for an encoded key. Every key that contains no string is shorter than this.
 pub(super) const KEY_CAPACITY: usize = 40;
 
-/// The bounds of a scan. The first is included, and the second is not.
+/// The bounds of a scan: an inclusive start key and an exclusive end key.
 pub type KeyRange = (Vec<u8>, Vec<u8>);
 
 /// An entry of the waiting queue.
@@ -30,7 +30,8 @@ pub enum WaitingEntry {
 pub struct ReadyPosition {
     /// See [`crate::run::Run::worker_requirements_key`].
     pub class: u64,
-    /// The highest comes first. A run that yields has a lower one than any task.
+    /// Priority of the run. Higher priorities sort first. A run that yields to other runs, such as a backfill run, gets a lower priority
+    /// than any task can have.
     pub priority: i8,
     /// Due time.
     pub due: Timestamp,
@@ -38,19 +39,19 @@ pub struct ReadyPosition {
     pub run: RunId,
 }
 
-/// A list of tasks by time.
+/// Names one of the stored task lists, such as failing or paused tasks. Each list is sorted by a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum TaskList {
     /// Tasks that need attention, see [`TaskStatus::failing_since`](crate::task::TaskStatus::failing_since).
     Failing = 1,
-    /// Tasks that missed an occurrence by accident, by the time at which the newest one was recorded.
+    /// Tasks that have unintentionally missed an occurrence, sorted by the time at which their latest miss was recorded.
     Missed = 2,
-    /// Paused tasks, by the beginning of the pause.
+    /// Paused tasks, sorted by the time at which their pause began.
     Paused = 3,
-    /// Tasks in the state FAILED, by their end.
+    /// Tasks in the state FAILED, sorted by end time.
     Failed = 4,
-    /// Tasks in the state TERMINATED, by their end.
+    /// Tasks in the state TERMINATED, sorted by end time.
     Terminated = 5,
 }
 
@@ -89,7 +90,7 @@ macro_rules! integer_parts {
 
 integer_parts!(u8, u32, u64, u128);
 
-/// Stores a struct as its fields, in the given order.
+/// Implements `KeyPart` for structs by encoding their fields in the given order.
 macro_rules! struct_parts {
     ($($type:ident { $($field:tt),* })*) => {$(
         impl KeyPart<'_> for $type {
@@ -114,7 +115,7 @@ struct_parts! {
     ReadyPosition { class, priority, due, run }
 }
 
-/// Stores one of a few values as its number, in one byte.
+/// Implements `KeyPart` for `bool` and simple enums by encoding the value's number in one byte.
 macro_rules! enum_parts {
     ($($type:ty: $values:expr;)*) => {$(
         impl KeyPart<'_> for $type {
@@ -137,7 +138,7 @@ enum_parts! {
     TaskList: Self::ALL;
 }
 
-/// A priority. The highest sorts first: -128..=127 becomes 255..=0.
+/// An `i8` in a key is a priority. It is stored inverted, so that the highest priority sorts first: `-128..=127` becomes `255..=0`.
 impl KeyPart<'_> for i8 {
     fn write(self, key: &mut Vec<u8>) {
         key.push((127 - i16::from(self)) as u8);
@@ -159,7 +160,8 @@ impl KeyPart<'_> for Timestamp {
     }
 }
 
-/// A zero ends the string. Names with control characters are rejected on submit, so no name contains one.
+/// A string is terminated by a zero byte. No name contains a zero byte, because names with control characters are rejected when they are
+/// submitted.
 impl<'a> KeyPart<'a> for &'a str {
     fn write(self, key: &mut Vec<u8>) {
         key.extend_from_slice(self.as_bytes());
@@ -173,7 +175,7 @@ impl<'a> KeyPart<'a> for &'a str {
     }
 }
 
-/// No name is empty, so the empty string stands for `None`.
+/// `None` is encoded as the empty string. This is unambiguous, because names are never empty.
 impl<'a> KeyPart<'a> for Option<&'a str> {
     fn write(self, key: &mut Vec<u8>) {
         self.unwrap_or_default().write(key);
@@ -230,13 +232,13 @@ impl<Rest> KeyPrefix<Rest> {
 }
 
 impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
-    /// Adds the next part.
+    /// Appends the next key part to this prefix.
     pub fn with(mut self, part: Next) -> KeyPrefix<Rest> {
         part.write(&mut self.bytes);
         KeyPrefix { table: self.table, bytes: self.bytes, rest: PhantomData }
     }
 
-    /// Returns the range of the keys with this next part, or with any if it is `None`.
+    /// Returns the range of the keys whose next part equals `part`. If `part` is `None`, returns the range of all keys with this prefix.
     pub fn matching(self, part: Option<Next>) -> KeyRange {
         match part {
             Some(part) => self.with(part).all(),
@@ -256,7 +258,7 @@ impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
     }
 }
 
-/// Returns a bound after all keys with this prefix, and before all later keys.
+/// Returns an upper bound for a prefix scan. It sorts after every key that has this prefix, and before every later key.
 pub(super) fn end_of_prefix(mut prefix: Vec<u8>) -> Vec<u8> {
     while let Some(last) = prefix.pop() {
         if last < u8::MAX {

@@ -1,19 +1,20 @@
-//! The staged writes of one table: a log, with an index that a read brings up to date.
+//! The staged writes for one table. They are appended to a log, and a lookup index over the log is built lazily, when the table is read.
 //!
-//! Most writes are index entries, and `apply` rarely reads their tables. They are never sorted or searched.
+//! Most writes go to tables that `apply` rarely reads. With a lazy index, these writes are never sorted or searched.
 
 use crate::tables::InlineKey;
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 
-/// A key and its new value; `None` deletes it.
+/// A key and its new value. A value of `None` deletes the key.
 pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 
 #[derive(Default)]
 pub(super) struct Writes {
-    /// In order. `None` stands for a write that a later one has replaced for good.
+    /// The writes, oldest first. An element becomes `None` once a later write to the same key has replaced it and can no longer be rolled
+    /// back.
     log: Vec<Option<Write>>,
-    /// Length of the log at the last [`savepoint`](Self::savepoint).
+    /// Length of `log` at the last [`savepoint`](Self::savepoint).
     kept: usize,
     index: RefCell<NewestWriteIndex>,
 }
@@ -24,7 +25,8 @@ struct NewestWriteIndex {
     /// Number of writes that the index covers.
     len: usize,
     newest: BTreeMap<InlineKey, usize>,
-    /// Pairs of positions in the log: a write, and the older write of the same key that it replaces. Sorted by the newer write.
+    /// Pairs of positions in `Writes::log`. Each pair holds a write, and the older write that it replaces because both have the same key.
+    /// The pairs are sorted by the newer write.
     replacements: Vec<(usize, usize)>,
 }
 
@@ -60,7 +62,11 @@ impl Writes {
         index
     }
 
-    /// Keeps the writes so far. A record is read before it is written again, so the log holds at most two versions of it afterwards.
+    /// Makes the writes so far final, so that a rollback keeps them. Also frees each write that the index lists as replaced by a newer
+    /// write.
+    ///
+    /// At most two versions of a record remain in the log. This is because a record is read before it is rewritten, and each read brings
+    /// the index up to date.
     pub(super) fn savepoint(&mut self) {
         self.kept = self.log.len();
         while let Some((_, older)) = self.index.get_mut().replacements.pop() {
@@ -84,7 +90,7 @@ impl Writes {
         }
     }
 
-    /// Returns the writes in order. If there is an index, it returns only the newest one of each key.
+    /// Returns the writes in order. If a read has already built the lookup index, only the newest write for each key is returned.
     pub(super) fn finish(mut self) -> impl Iterator<Item = Write> {
         if self.index.get_mut().len > 0 {
             drop(self.index());

@@ -20,12 +20,12 @@ const WAIT_MS_MAX: u32 = 60_000;
 /// How often to check for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A line with its part and number.
+/// An audit line, with the part of the audit log that contains it and its sequence number in that part.
 type NumberedLine = (AuditLogPart, u64, AuditLine);
 
-/// What to read.
+/// Selects the audit lines to read.
 struct Query {
-    /// One part, or both.
+    /// The parts of the audit log to read: cluster, tasks, or both.
     logs: Vec<AuditLogPart>,
     from: u64,
     /// If set, reading begins at this time instead of at `from`.
@@ -76,7 +76,7 @@ fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
 }
 
 impl Query {
-    /// Returns the lines, the oldest first, and the number with which to continue.
+    /// Returns the matching lines, oldest first, and the line number at which the next request should continue.
     fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), StorageFault> {
         let heads = state::read_counters_and_flags(view)?.audit;
         let (mut lines, mut next) = (Vec::new(), 0);

@@ -1,5 +1,5 @@
 //! The gRPC service for access records: tokens, rules of namespaces, secrets, cluster keys and the audit log. Each call delegates to a
-//! function in a module below.
+//! function in a submodule.
 
 mod audit;
 mod namespaces;

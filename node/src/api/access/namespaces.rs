@@ -1,4 +1,4 @@
-//! Rules of namespaces.
+//! API calls that set, delete and list the rules of namespaces.
 
 use crate::api::CallerApi;
 use crate::shared::StopOnFault;
@@ -24,7 +24,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetNamespaceRequest) -> Resul
     context.propose(api, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
-    // The namespace may have been deleted meanwhile. Its generation is then 0.
+    // Reply with generation 0 if another call has deleted the namespace in the meantime.
     Ok(v1::Namespace {
         name: call.name,
         rules: Some(rules_to_wire(&rules)),

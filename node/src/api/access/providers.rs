@@ -18,11 +18,13 @@ use sched_proto::convert::access::{provider_from_wire, provider_to_wire, secret_
 use sched_proto::convert::from_wire;
 use sched_proto::v1;
 
-/// Maximum size of a provider with its rules. It keeps tokens small: they copy the grants of the rules, and each call reads its token.
+/// Maximum encoded size of an identity provider including its rules. The limit keeps access tokens small, because each token stores a copy
+/// of the permissions that the rules grant. Tokens must be small because every API call reads one.
 const PROVIDER_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Result<v1::Provider, ApiError> {
-    // The hash of the request is stored. Mix the secret with the cluster key first, so that the hash does not help to guess the secret.
+    // Mix the client secret with the cluster key before it goes into the request's hash. That hash is stored, and could otherwise be used
+    // to check guesses of the secret.
     let secret = std::mem::take(&mut call.client_secret);
     let mut context = api.take_request_key(&mut call)?;
     let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(secret.as_bytes(), "", "", context.content);

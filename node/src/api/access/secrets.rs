@@ -23,7 +23,7 @@ use sched_proto::v1::{
 use sched_raft::ProposeError;
 use sched_trust::ClusterKey;
 
-/// How often to try setting a secret when concurrent changes conflict with it.
+/// Maximum number of tries to set a secret while concurrent changes cause conflicts.
 const TRIES_ON_CONFLICT_MAX: usize = 5;
 /// Bytes that encryption adds to a value.
 const ENCRYPTION_TAG_BYTES: usize = 16;
@@ -42,7 +42,8 @@ pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<S
     }
     let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
     api.caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
-    // If the call names no hosts, the secret keeps its allowed hosts. Each try reads them again, so a concurrent change is not lost.
+    // If the call names no hosts, the secret keeps its allowed hosts. They are read again on each try to store the secret, so that a
+    // concurrent change is not lost.
     let old_hosts = || {
         let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
         old.map_or(AllowList::ANY, |old: Secret| old.hosts)
@@ -58,7 +59,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<S
     Ok(SetSecretReply { version })
 }
 
-/// Encrypts the next version of a secret, and proposes the change that contains it. Returns the version.
+/// Encrypts the next version of a secret, and proposes a command that stores it. Returns the new version number.
 pub(in crate::api) async fn store(
     api: &ApiContext,
     mut context: RequestContext,
@@ -101,7 +102,7 @@ pub(in crate::api) struct NewSecret {
 }
 
 impl NewSecret {
-    /// Checks the name and the size of the value, which bound the size of the command. `apply` checks the rest.
+    /// Validates the name and the size of the value, so that the proposed command cannot be too large. `apply` does all other checks.
     fn check(&self) -> Result<(), Rejection> {
         validate::validate_name("name", &self.name)?;
         let (size, most) = (self.value.len(), SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES);
@@ -111,7 +112,8 @@ impl NewSecret {
         Err(Rejection::invalid("value", format!("has {size} bytes, at most {most}")))
     }
 
-    /// Adds the value to the hash of the request. Without the cluster key, a guess cannot be checked.
+    /// Combines the request's hash with the secret's value. The value is first mixed with the cluster key, so that nobody without the key
+    /// can use the hash to check a guessed value.
     fn content_hash(&self, key: &ClusterKey, request: u64) -> u64 {
         // Version 0 is safe to use for hashing: real versions begin at 1, so no secret is encrypted with this derived key.
         let mixed = key.derive_secret_encryption_key(&self.value, &self.namespace, &self.name, 0);
@@ -141,7 +143,7 @@ pub(super) async fn list(api: &CallerApi, call: ListSecretsRequest) -> Result<Li
     Ok(ListSecretsReply { secrets: secrets.await? })
 }
 
-/// Returns the secrets of a namespace, or all that the caller may see.
+/// Returns the secrets that the caller may see. If `namespace` is given, only the secrets in that namespace are returned.
 fn list_visible_secrets(
     view: &impl View,
     access: &Access,

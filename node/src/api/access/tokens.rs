@@ -1,4 +1,4 @@
-//! Access tokens. The caller makes the secret of a token and sends only its hash.
+//! Access tokens. The caller generates a token's secret, and sends only the hash of that secret.
 
 use crate::api::idempotency::RequestContext;
 use crate::api::lists::page_size;
@@ -53,7 +53,7 @@ pub(super) async fn login(api: &CallerApi, mut call: LoginRequest) -> Result<Log
     Ok(LoginReply { token: Some(token_to_wire(id, &token)) })
 }
 
-/// Revokes the caller's own token. Holders of the cluster key have none.
+/// Revokes the caller's own token. Fails if the caller authenticated with the cluster key, because such a caller has no token to revoke.
 pub(super) async fn logout(api: &CallerApi, mut call: LogoutRequest) -> Result<LogoutReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Principal::Token(id) = api.caller.principal else {

@@ -1,18 +1,18 @@
-//! Cluster keys: which are valid, and their rotation.
+//! Lists the valid cluster keys, and rotates them.
 //!
-//! A rotation has these steps, and a repeated call continues where the first one stopped:
+//! A rotation has these steps, and a repeated call continues where the previous call stopped:
 //!
 //! 1. The leader makes and stores a new key, then records its fingerprint. From now on it is the newest key.
 //! 2. The other members see the record, get the key from the leader over connections that their own keys protect, and report that they have
 //!    stored it.
 //! 3. The leader encrypts all secrets again.
 //!
-//! The old key signs the new one, so the fingerprints that clients know stay valid. With `now`, the new key stands alone, and the older
-//! ones are invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the
-//! leader.
+//! Normally the old key signs the new key, so the fingerprints that clients know stay valid. With the option `now`, the new key is not
+//! signed, and the older keys are invalidated after the steps above. The invalidation waits until a majority has stored the new key.
+//! Otherwise, losing the leader could lose the only copy of that key.
 //!
-//! `revoke_tokens` is part of the first command, so that no token fetches the new key, and of the last one, because the old key can create
-//! tokens until then.
+//! With `revoke_tokens`, the rotation's first command revokes tokens, so that no token can be used to fetch the new key. Its last command
+//! revokes tokens again, because the old key can create new tokens until then.
 
 use crate::api::{ApiContext, CallerApi};
 use crate::leader::reencrypt_secrets;
@@ -31,7 +31,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tower::BoxError;
 
-/// How long a call waits until a majority has stored the new key. The client calls again.
+/// How long a call waits for a majority to store the new key. After this timeout the call fails, and the client retries it.
 const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check which members have stored the new key.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -100,7 +100,7 @@ pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyReque
     Ok(reply)
 }
 
-/// Returns the fingerprint of a key that the leader has stored, and could not record yet.
+/// Returns the fingerprint of a new key that the leader has stored locally, but has not yet recorded in the replicated state.
 fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
     let trust = api.key_record();
     let own = api.keys.fingerprint();
@@ -108,7 +108,7 @@ fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
     (is_new && !trust.keys.is_empty()).then_some(own)
 }
 
-/// Makes and stores a new cluster key, and returns its fingerprint. `alone` says that the old key does not sign it.
+/// Generates and stores a new cluster key, and returns its fingerprint. The old key signs the new key, unless `alone` is true.
 async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint, ApiError> {
     let trust = api.key_record();
     let keys = api.keys.clone();
@@ -131,7 +131,8 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
     })?)
 }
 
-/// Checks that a key can be added. The leader must have the newest key, unless no majority has stored that key, which may then be lost.
+/// Checks that a cluster key can be added. Normally the leader must hold the newest key. The exception is a newest key that fewer than a
+/// majority have stored (`is_safe` is false), because that key may be lost for good.
 fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {
@@ -147,7 +148,7 @@ fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) 
     Ok(())
 }
 
-/// Returns how many members have stored the newest key, and how many there are.
+/// Returns the number of members that have stored the newest key, and the total number of members.
 fn count_members_with_key(api: &ApiContext) -> (usize, usize) {
     let stored_by = api.key_record().stored_by;
     let members = api.replica.members();

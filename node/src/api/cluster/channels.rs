@@ -1,4 +1,4 @@
-//! Channels of notifications. No call returns their addresses.
+//! API calls for notification channels. No call ever returns a channel's address.
 
 use crate::api::access::secrets::{self, NewSecret};
 use crate::api::{ApiContext, CallerApi};
@@ -16,7 +16,7 @@ use sched_core::tables::View;
 use sched_proto::v1;
 
 pub(crate) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Result<v1::Channel, ApiError> {
-    // Take the URL out before the request is hashed: the hash is stored, and would help to guess the URL.
+    // Remove the URL before the request is hashed. The hash is stored, and anyone who reads it could use it to check guesses of the URL.
     let address = std::mem::take(&mut call.address);
     let context = api.take_request_key(&mut call)?;
     api.caller.access.check_call(Call::SetChannel, None)?;
@@ -36,7 +36,7 @@ pub(crate) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Res
     Ok(to_wire(&view, find(&view, &new.name)?))
 }
 
-/// Checks all that can be known without sending a message.
+/// Validates a channel's address as far as possible without sending a message to it.
 fn check_endpoint(api: &ApiContext, address: &str, format: Option<Format>) -> Result<Endpoint, String> {
     let endpoint = Endpoint::parse(address, format)?;
     if endpoint.format == Format::Mail {

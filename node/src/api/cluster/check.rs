@@ -1,4 +1,5 @@
-//! Checks the cluster for problems and says how to fix them: the findings of [`crate::health`], and scans that are too expensive to repeat.
+//! Checks the cluster for problems and says how to fix them. It combines the findings of [`crate::health`] with table scans that are too
+//! expensive to run regularly.
 
 use super::members::wait_for_member_contact;
 use super::overview::{forwarded_request, remote_leader_client};
@@ -28,19 +29,20 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-/// Timeout for the leader's reply, which requires reading its tables.
+/// Timeout for a check that is forwarded to the leader. It is long because the leader has to scan its tables.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of records read. More would use too much of the leader's processor and memory.
+/// Maximum number of records that a check reads. Reading more would use too much of the leader's processor and memory.
 const CHECKED_RECORDS_MAX: u64 = 200_000;
 /// Maximum number of records read by a quick check, which the dashboard repeats after each change.
 const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
-/// Runs that are ready for longer than this are reported.
+/// A run is reported if it has been ready to start for longer than this without getting a worker.
 const READY_WAIT_MS_MAX: i64 = 60_000;
-/// Maximum number of findings per area. Further ones are only counted.
+/// Maximum number of similar findings to list for an area, such as `runs`. Further findings are only counted.
 const FINDINGS_PER_AREA_MAX: usize = 20;
 /// Maximum number of running runs checked.
 const CHECKED_RUNNING_RUNS_MAX: usize = 20_000;
-/// How long a run may exceed its time limit: its process tree must be killed, and its session's lease may have to expire first.
+/// A run is reported as stuck if it exceeds its time limit by more than this. The margin leaves time to kill the run's processes, and for
+/// the worker's session lease to expire if necessary.
 const OVERTIME_MS_MAX: i64 = 30_000;
 const DAY_MS: i64 = 86_400_000;
 
@@ -58,7 +60,7 @@ pub(crate) async fn check_cluster(
         let outcome = timeout(LEADER_TIMEOUT, leader.check(request)).await;
         if let Ok(Ok(reply)) = outcome {
             let reply = reply.into_inner();
-            // This node knows more about itself than the leader does.
+            // Add this node's findings about itself, because the leader does not know all of them.
             let own = health::examine_member(&health_snapshot::this_node(api));
             findings.0.extend(own.iter().map(health::Finding::for_check).filter(|own| !reply.findings.contains(own)));
             findings.0.extend(reply.findings);
@@ -86,7 +88,7 @@ pub(crate) async fn check_cluster(
             check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
         }
         check_calendars(&view, &access, snapshot.now, &mut findings).or_stop();
-        // The invariants concern all namespaces.
+        // Check the invariants only if the caller may see all namespaces, because the invariants cover the whole state.
         let has_all_records = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
         CheckReply { findings: findings.worst_first(), summary, complete: has_all_runs && has_all_records }
     })
@@ -106,7 +108,7 @@ impl Findings {
         self.0.push(finding);
     }
 
-    /// Adds the first of many similar findings, and counts the others.
+    /// Adds a finding for each of the first `FINDINGS_PER_AREA_MAX` texts. If there are more texts, one extra finding gives their number.
     fn add_first(&mut self, severity: Severity, area: &str, texts: impl IntoIterator<Item = String>, advice: &str) {
         let mut texts = texts.into_iter();
         for text in texts.by_ref().take(FINDINGS_PER_AREA_MAX) {
@@ -124,7 +126,7 @@ impl Findings {
     }
 }
 
-/// Returns a snapshot with the facts that take time to find out.
+/// Returns a health snapshot that includes the slow checks, such as quorum and clock skew.
 async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
     let quorum_error = api.replica.read_barrier().await.err().map(|error| error.to_string());
     wait_for_member_contact(api).await;
@@ -137,7 +139,8 @@ async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
     Snapshot { quorum_error, is_overdue, ..snapshot }
 }
 
-/// Reports the faults of the cluster, and the open problems. Those of tasks are warnings: they are no reason to stop an upgrade.
+/// Adds the cluster's health findings and its open problems to `findings`. A task's problem is only a warning and not an error, because an
+/// operator need not stop a cluster upgrade for it.
 fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findings: &mut Findings) {
     let faults = health::examine(snapshot);
     findings.0.extend(faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check));
@@ -151,7 +154,7 @@ fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findi
     }
 }
 
-/// Warns early of a disk that fills up, and gives the figures, which only this node has.
+/// Warns if this node's disk is running out of space or inodes. The warning includes the exact numbers, which only this node knows.
 fn check_disk(api: &ApiContext, findings: &mut Findings) {
     let folder = &api.config.data_dir;
     let path = folder.display();
@@ -229,7 +232,7 @@ fn check_runs(
             continue;
         };
         let attempt = run.attempts.last();
-        // The start of a prefetched attempt is not known.
+        // Skip a prefetched attempt (one that was sent to its worker in advance), because its real start time is unknown.
         let since = attempt.filter(|attempt| !attempt.is_prefetched).map(|attempt| attempt.assigned_at);
         let limit = status.policy.time_limit_ms.and_then(|ms| i64::try_from(ms).ok());
         let (Some(since), Some(limit)) = (since, limit) else {
@@ -246,7 +249,7 @@ fn check_runs(
     Ok(complete)
 }
 
-/// Checks for tasks whose search for the next run time gave up. They do not run until a search succeeds.
+/// Reports tasks for which the scheduler gave up searching for the next run time. These tasks do not run until a later search succeeds.
 fn check_schedule_searches(
     view: &impl View,
     access: &Access,
@@ -255,7 +258,8 @@ fn check_schedule_searches(
 ) -> Result<(), StorageFault> {
     let waiting = meta.waiting + meta.delayed + meta.lost;
     if waiting > CHECKED_RECORDS_MAX {
-        // There are too many to check. The finding about invariants says so.
+        // Skip this check, because there are too many records. No finding is added here, since `check_invariants` reports that the limit
+        // was exceeded.
         return Ok(());
     }
     let limit = usize::try_from(waiting).unwrap_or(usize::MAX);
@@ -277,7 +281,8 @@ fn check_schedule_searches(
     Ok(())
 }
 
-/// Checks for calendars without future closed days. Most likely the next year was not added yet.
+/// Reports calendars that are in use and have no future closed days, or will soon have none. The usual cause is that nobody has added the
+/// next year yet.
 fn check_calendars(
     view: &impl View,
     access: &Access,
@@ -287,7 +292,8 @@ fn check_calendars(
     let (mut from, to) = keys::CalendarUse::all();
     let mut used = BTreeSet::new();
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
-        // One use of each calendar is enough. Keys end with the task.
+        // Skip ahead to the next calendar, because one task per calendar is enough to show that it is in use. The key ends with the task
+        // id, so replace that id with a value above all ids.
         from = [&key[..key.len().saturating_sub(size_of::<u64>())], &[0xff; 9]].concat();
         if let Some(status) =
             decode_trailing_task_id(&key).map(|id| state::read_task_status(view, id)).transpose()?.flatten()
@@ -324,7 +330,7 @@ fn check_calendars(
     Ok(())
 }
 
-/// Checks the invariants of the state. Returns false if there are too many records.
+/// Checks the invariants of the state. Returns false if there are too many records to check.
 fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut Findings) -> Result<bool, StorageFault> {
     if meta.tasks + count_runs(meta) > CHECKED_RECORDS_MAX {
         let text = format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");

@@ -36,7 +36,7 @@ impl Maintenance for Handlers {
             backup::open_backup_stream(&self.api.shared, caller.clone(), call, is_forwarded(&metadata)).await?;
         let chunks = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, chunks);
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
-            // Held until the last chunk is sent.
+            // Move both permits into the closure, so that they are held until the last chunk is sent.
             let _ = (&permit, &only);
             chunk
         }))))
@@ -48,7 +48,7 @@ impl Maintenance for Handlers {
     }
 }
 
-/// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
+/// Raises the cluster's feature level to the highest level that all members support. Does nothing if the cluster is already at that level.
 async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Some(term) = api.leadership.term() else {
@@ -56,7 +56,7 @@ async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Resul
     };
     let current = api.metadata().level;
     let already = UpgradeReply { level: current, raised: false };
-    // There is no higher level, whatever the members answer.
+    // Do not check the other members, because the cluster is already at the highest level that this node supports.
     if current >= SUPPORTED_FEATURE_LEVEL_MAX {
         return Ok(already);
     }

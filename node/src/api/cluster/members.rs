@@ -1,5 +1,5 @@
-//! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would cost the quorum are
-//! rejected.
+//! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would leave the cluster
+//! without a quorum are rejected.
 
 use crate::api::{ApiContext, CallerApi};
 use crate::status;
@@ -14,9 +14,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for a reply.
+/// Time within which a new leader hears from every running member. It is twice the longest election timeout, and shorter than the time that
+/// clients wait for a reply.
 const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval of checks for members; heartbeats are as frequent.
+/// How often to check whether all members have replied to a new leader. It equals the heartbeat interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Steps of a membership change.
@@ -33,8 +34,8 @@ struct MembershipPlan {
 /// Applies one membership change.
 ///
 /// # Errors
-/// The change would cost the quorum or is invalid, or this node no longer leads. In the last case the client repeats the call at the new
-/// leader.
+/// Fails if the change is invalid or would leave the cluster without a quorum. Also fails if this node is no longer the leader. In that
+/// case the client repeats the call at the new leader.
 pub(crate) async fn change_membership(api: &CallerApi, call: ChangeMembersRequest) -> Result<(), ApiError> {
     // Authorize here: a membership change is not a command, so `apply` never checks it.
     api.caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
@@ -44,7 +45,8 @@ pub(crate) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     let replica = &api.replica;
     wait_for_member_contact(api).await;
     let members = replica.members();
-    // In joint consensus both nodes vote, and the repeated call completes the change.
+    // Skip the role check during joint consensus. A replacement is then half done, so both the old and the new node are voters, and a
+    // repeated call must be able to complete it.
     if let Change::Replace(nodes) = change
         && !replica.is_joint_consensus()
     {
@@ -58,14 +60,15 @@ pub(crate) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
         if only_hand_over {
             return Ok(());
         }
-        // The new leader does the rest. The client repeats the call there.
+        // Redirect the client, so that it repeats the call at the new leader, which carries out the remaining steps.
         let leader = api.remote_leader_address();
         return Err(status::not_leader(leader.as_deref()).into());
     }
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
         if matches!(change, Change::Replace(_)) {
-            // Replace in a single change. After only half of it, a repeated call would look as if the operator had swapped the arguments.
+            // Add the new voter and remove the old node in a single change. If the call were interrupted between two separate steps, its
+            // retry would be rejected as if the operator had swapped the old and the new node.
             return Ok(replica.replace_voters(voters).await?);
         }
         replica.change_voters(voters).await?;
@@ -76,7 +79,8 @@ pub(crate) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     Ok(())
 }
 
-/// Lets a newly elected leader hear from its members first. Until then it does not know which of them are reachable, and what they have.
+/// If this node was just elected leader, waits briefly until it has heard from all members. Before that, it does not know which members are
+/// reachable or how far their logs lag behind.
 pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
     let (until, this) = (Instant::now() + MEMBER_CONTACT_TIMEOUT, api.replica.node());
     let is_silent =
@@ -86,11 +90,11 @@ pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
     }
 }
 
-/// Whether this node has led for so short a time that running members may still be silent.
+/// Whether this node became leader so recently that it may not have heard from all running members yet.
 fn is_new_leader(api: &ApiContext) -> bool {
     match api.leadership.term() {
         Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
-        // If it leads, its duties are about to start.
+        // No leader duties are running. If Raft already names this node as leader, it was only just elected.
         None => {
             let role = api.role();
             role.leader.is_some_and(|leader| leader.node == api.replica.node())
@@ -98,7 +102,7 @@ fn is_new_leader(api: &ApiContext) -> bool {
     }
 }
 
-/// Plans the steps, given the members as the leader `this` sees them.
+/// Plans the steps of a membership change. `this` is the leader's id, and `members` is the leader's view of the cluster.
 fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<MembershipPlan, Rejection> {
     let voters: BTreeSet<NodeId> = members.iter().filter(|m| m.voter).map(|m| m.node).collect();
     let mut after = voters.clone();
@@ -124,13 +128,13 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
         Change::Replace(ReplaceMember { old, new }) => {
             check_can_vote(find_member(members, new)?)?;
             after.insert(NodeId(new));
-            // If it is gone already, this call repeats one whose reply was lost.
+            // It is not an error if the old node is already gone. This call then repeats an earlier call whose reply was lost.
             if find_member(members, old).is_ok() {
                 after.remove(&NodeId(old));
                 leaves = Some(NodeId(old));
             }
         }
-        // A call that names no leader would move the leadership again when it is repeated.
+        // Require the id of the current leader. Without it, a repeated call would transfer the leadership a second time.
         Change::HandOver(HandOver { from: 0 }) => {
             let problem = "is missing; expected the number of the node that leads now";
             return Err(Rejection::invalid("from", problem));
@@ -148,13 +152,15 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
     })
 }
 
-/// Checks that a learner replaces a voter. Swapped nodes would remove the healthy one for good.
+/// Checks that `old` is a voter and `new` is a learner. If the operator swapped the two arguments, the healthy node would be removed
+/// permanently.
 fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) -> Result<(), Rejection> {
     let new = find_member(members, new)?;
     let old = match find_member(members, old) {
         Ok(old) if old.node != new.node => old,
         Err(unknown) if !new.voter => return Err(unknown),
-        // Either the call is repeated, or `plan_change` rejects it.
+        // Two cases remain. Either the old node is gone and the new node is a voter, so this call repeats a completed replacement. Or both
+        // ids are equal, which `plan_change` rejects later.
         _ => return Ok(()),
     };
     let (leaves, votes) = (&old.name, &new.name);

@@ -1,5 +1,6 @@
-//! Status of the cluster and its nodes. The leader answers if it can, otherwise this node alone. The reply says whether a quorum confirmed
-//! it. The leader is asked with the caller's token, so it decides what the caller may see.
+//! Reports the status of the cluster and its nodes. The call is forwarded to the leader. If the leader does not reply, this node replies
+//! from its own state. The reply says whether a quorum confirmed the status. A forwarded call carries the caller's token, so the leader
+//! decides what the caller may see.
 
 use super::members::wait_for_member_contact;
 use super::problems;
@@ -26,12 +27,13 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-/// Metadata with the caller's token and address.
+/// The gRPC metadata keys that carry the caller's token and address. They are copied into forwarded calls.
 const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
-/// Timeout for the leader's reply, and for a quorum's. It is short enough for this node to answer in time without them.
+/// Timeout for the leader's reply, and for a quorum to confirm a read. It is short, so that after a timeout this node can still reply in
+/// time from its own state.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Returns a connection to the leader, if that is another node and the call was not forwarded.
+/// Returns a client for the leader. Returns `None` if no other node is known to be the leader, or if this call was already forwarded.
 pub(crate) fn remote_leader_client(api: &ApiContext, metadata: &MetadataMap) -> Option<SchedulerClient<Channel>> {
     if is_forwarded(metadata) {
         return None;
@@ -40,7 +42,8 @@ pub(crate) fn remote_leader_client(api: &ApiContext, metadata: &MetadataMap) -> 
     Some(SchedulerClient::new(api.channels.get(&leader)?))
 }
 
-/// Marks a call as forwarded. `metadata` is that of the caller's own call.
+/// Builds a request to forward to another node. It copies the caller's token and address from `metadata`, which belongs to the incoming
+/// call, and marks the request as forwarded.
 pub(crate) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, message: T) -> Request<T> {
     let mut request = Request::new(message);
     for name in CALLER_METADATA_KEYS {
@@ -62,7 +65,7 @@ pub(crate) async fn status(api: &CallerApi, metadata: &MetadataMap) -> Result<St
                 return Ok(add_local_node_data(api, reply.into_inner()));
             }
         }
-        // A forwarded call asks for this node's own view, so do not wait for a quorum.
+        // If another node forwarded the call to this follower, skip the quorum check, because that node wants this follower's own view.
         is_for_client = !is_forwarded(metadata) || api.is_leading();
         confirmed = is_for_client && quorum_confirms_read(api).await;
         wait_for_member_contact(api).await;
@@ -93,7 +96,8 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
         node.zone_data = api.zones.version().to_string();
     }
     let own = health::examine_member(&health_snapshot::this_node(api));
-    // A node that has just lost the leadership replies without problems, and without a confirmation.
+    // If no quorum confirmed the reply, add the missing quorum to its problems. This is needed because a node that has just lost the
+    // leadership sends an unconfirmed reply that lists no problem.
     let quorum =
         health::examine_quorum(&Snapshot { quorum_error: problems::quorum_error(&reply), ..Snapshot::default() });
     for problem in own.iter().chain(&quorum).filter_map(Finding::for_status) {
@@ -133,7 +137,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
     if reply.counts_hidden {
         return reply;
     }
-    // These numbers count all namespaces.
+    // These counts cover all namespaces, so only a caller with access to all namespaces gets them.
     StatusReply {
         spooled: meta.spool_len(),
         waiting: meta.waiting,

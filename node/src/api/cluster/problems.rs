@@ -1,7 +1,7 @@
 //! The list of problems that `status`, `check` and the dashboard show.
 //!
-//! It has the [open problems](sched_core::alerts::problem) of the state, and the [findings](crate::health) of this moment: those become alarms only
-//! after a while, and no alarm can be stored without a quorum.
+//! The list combines the stored [open problems](sched_core::alerts::problem) with the current health [findings](crate::health). The stored
+//! problems alone are not enough, because a finding is stored as an alarm only after a delay, and only if there is a quorum.
 
 use crate::api::access::secrets::namespace_or_default;
 use crate::api::{ApiContext, CallerApi};
@@ -22,10 +22,10 @@ use std::cmp::Reverse;
 
 /// Maximum number of listed problems of each kind.
 const LISTED_PER_KIND_MAX: usize = 100;
-/// Problems of each kind and namespace that are read for a caller with access to some tasks.
+/// If the caller may see only some tasks, at most this many problems are scanned per kind and namespace.
 const FILTERED_PER_KIND_MAX: usize = 1000;
 
-/// Returns the open problems that a caller may see, and the number of those that the list has no room for.
+/// Returns the open problems that the caller may see, and the number of problems that were omitted because of `LISTED_PER_KIND_MAX`.
 pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Problem>, u64), StorageFault> {
     let counts = state::read_counters_and_flags(view)?.problems;
     let (reached, has_all_tasks) =
@@ -59,19 +59,19 @@ pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
     Ok((listed, omitted))
 }
 
-/// Whether a stored alarm is left out in favour of the current findings. The leader sees every fault, so it always uses its findings. Other
-/// nodes know less, and show the alarm unless they have the same finding.
+/// Whether to hide a stored cluster alarm because the current health findings replace it. The leader detects every fault itself, so it
+/// always hides such alarms. Any other node detects fewer faults, so it hides an alarm only if it has the same finding.
 pub(crate) fn is_superseded(api: &ApiContext, problem: &Problem, findings: &[Finding]) -> bool {
     problem.id.kind == ProblemKind::Cluster
         && (api.leadership.term().is_some() || findings.iter().any(|finding| finding.id() == problem.id))
 }
 
-/// Returns the message for a status that no quorum confirmed.
+/// Returns the error text for a missing quorum, or `None` if a quorum confirmed the status.
 pub(crate) fn quorum_error(status: &StatusReply) -> Option<String> {
     (!status.confirmed).then(|| "nothing starts without one".to_owned())
 }
 
-/// Adds the findings to a status, and then the open problems.
+/// Adds the current health findings to a status reply, followed by the stored open problems.
 pub(crate) fn add_to_status(
     api: &ApiContext,
     status: &mut StatusReply,

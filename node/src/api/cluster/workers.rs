@@ -14,8 +14,8 @@ use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, Wor
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
-/// Lists the workers that serve a namespace of the caller, by name. They are few enough to be sorted at each call; pages are limited
-/// anyway.
+/// Lists the workers that serve any of the caller's namespaces, sorted by name. A cluster has few enough workers to sort them on every
+/// call. The reply is still paged.
 pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
@@ -39,7 +39,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     for (id, session) in state::sessions(&view).or_stop().into_iter().filter(|(_, session)| is_visible(session)) {
         let contact = api.leadership.term().and_then(|term| term.registry.session_contact_state(id));
         sessions.push((session.worker.clone(), id));
-        // If a name has two sessions, the newer one wins, which comes later.
+        // If two sessions have the same worker name, the newer session overwrites the older, because it comes later in this loop.
         let worker = session_to_worker(id, session, contact);
         found.insert(worker.name.clone(), worker);
     }
@@ -54,8 +54,8 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     for (node, fault) in worker_faults(api) {
         let named = || Worker { name: fault.worker.clone(), node: Some(node), ..Worker::default() };
         let worker = found.entry(fault.worker.clone()).or_insert_with(named);
-        // A healthy worker on another node may have the same name. A worker that could not write its journal may still report finished
-        // runs.
+        // Skip the fault if the name belongs to a healthy worker on another node. A connected worker is not shown as faulty, because it may
+        // still report finished runs even if it could not write its journal.
         if worker.node != Some(node) && worker.state() != WorkerState::Gone {
             continue;
         }
@@ -77,7 +77,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         _ => String::new(),
     };
     workers.truncate(limit);
-    // The runs of an older session may still run on that machine.
+    // Count the runs of all sessions of a worker, because the runs of an older session may still be running on its machine.
     for (name, id) in sessions {
         if let Ok(row) = workers.binary_search_by(|worker| worker.name.cmp(&name)) {
             workers[row].running += u32::try_from(state::runs_held_by(&view, id).or_stop().len()).unwrap_or(0);
@@ -86,7 +86,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     Ok(WorkersReply { workers, cursor })
 }
 
-/// Returns the faults that keep members' own workers from taking runs, by node id.
+/// Returns the faults that prevent the nodes' built-in workers from taking runs, keyed by node id.
 fn worker_faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
     let term = api.leadership.term();
     let mut faults = term.map(|term| term.faulty_workers.lock().clone()).unwrap_or_default();
@@ -123,7 +123,8 @@ fn drain_to_wire(drained: DrainedWorker) -> Drain {
     Drain { since_unix_ms: drained.since.as_millis(), principal: drained.by, note: drained.note }
 }
 
-/// Returns the queues of a worker without those that go without saying. The queue of nodes is shown only if the worker has no other.
+/// Returns the queues to display for a worker. `NODE_QUEUE` is omitted unless it is the worker's only queue. The result is empty if the
+/// worker has exactly the two queues `NODE_QUEUE` and `ANY_QUEUE`.
 fn shown_queues(mut queues: BTreeSet<String>) -> Vec<String> {
     if queues.len() > 1 && queues.remove(NODE_QUEUE) && queues.iter().eq([ANY_QUEUE]) {
         queues.clear();

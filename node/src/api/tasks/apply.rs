@@ -1,4 +1,4 @@
-//! `Apply`: creates a task, changes it, or leaves it alone. Files, `PUT`, `PATCH` and the dashboard's editor all end here.
+//! `Apply`: creates a task, changes it, or leaves it alone. Files, `PUT`, `PATCH` and the dashboard's editor all use this call.
 //!
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
 //! of the tables that is thrown away, so it rejects what the real call rejects.
@@ -40,7 +40,8 @@ pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
     let context = api.take_request_key(&mut call)?;
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         api.read_barrier().await?;
-        // Recognize a repeated request before checking preconditions: its first execution changed the task, so they would fail now.
+        // Recognize a repeated request before checking its preconditions. The original request has changed the task, so the preconditions
+        // would now fail.
         if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
             let first_call = stored.call;
             let reply = stored.into_matching_reply(first_call, context.content)?;
@@ -55,7 +56,7 @@ pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
         let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
             Ok(reply) => return build_apply_reply(api, &reply, is_created, plan.changed).await,
-            // A concurrent change came first, so plan again.
+            // Another request changed the task concurrently, so compute the plan again.
             Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
             Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}
             Err(error) => return Err(error.into()),
@@ -102,7 +103,7 @@ pub(crate) async fn plan_definition_change(
     Ok(ApplyPlan { result, changed, items })
 }
 
-/// Reads the requested definition, and the task that it is for.
+/// Returns the requested definition and, if it exists, the stored task that the definition applies to.
 async fn load_requested_and_stored_task(
     api: &CallerApi,
     call: &ApplyRequest,
@@ -147,15 +148,15 @@ async fn load_requested_and_stored_task(
     Ok((wanted, stored))
 }
 
-/// Returns the stored task to change. Rejects the creation of a unique task: it is forgotten after its end, so applying the same file again
-/// would run it again.
+/// Returns the stored task to change. Rejects a request that would create a unique task (a task with the `if_exists` policy). A unique task
+/// is forgotten after it ends, so applying the same file again would run the task again.
 fn exclude_unique_tasks(
     call: &ApplyRequest,
     wanted: &TaskSpec,
     stored: Option<TaskSnapshot>,
 ) -> Result<Option<TaskSnapshot>, Rejection> {
     let is_unique = wanted.is_unique();
-    // A unique task that has ended gives up its name to the next task that wants the name.
+    // Once a unique task has ended, a new task may reuse its name.
     let has_freed_name =
         |stored: &TaskSnapshot| stored.status.policy.if_exists.is_some() && stored.status.state.is_ended();
     let is_by_id = matches!(call.task, Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(_)) }));
@@ -186,7 +187,8 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Re
     .into())
 }
 
-/// Whether a downstream task has ended along with its upstream tasks, and its new definition names an upstream task that can still run.
+/// Whether the stored task has ended, but its new definition (`wanted`) follows each run of an upstream task that can still run. Always
+/// false for a terminated task.
 fn has_ended_but_has_live_parents(
     stored: &TaskSnapshot,
     wanted: &TaskSpec,
@@ -210,7 +212,7 @@ fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
     call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
 }
 
-/// Removes the upstream tasks that a dry run has only pretended to create.
+/// Removes from the schedule the upstream tasks that do not exist yet, because a dry run only simulated creating them.
 fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
     if let Schedule::After { parents, .. } = &mut spec.schedule {
         parents.retain(|parent| !is_created_before(call, parent));
@@ -233,8 +235,8 @@ async fn submit_command(
     Ok(api.compute(work).await??)
 }
 
-/// Returns the `Update` of a task, and the parts that it changes. An unchanged task gets a command too, so that the reply is stored: a
-/// repeated request must not undo what others have changed meanwhile.
+/// Returns the `Update` command for a task, and the names of the parts that change. It returns a command even if nothing changes, so that
+/// the reply is stored under the request key. Otherwise a repeated request could undo changes that other callers made meanwhile.
 async fn update_command(
     api: &CallerApi,
     context: &RequestContext,
@@ -250,7 +252,7 @@ async fn update_command(
         return Err(Rejection::wrong_state(format!("task {id}"), state.as_str(), advice).into());
     }
     if !changed.contains(&"schedule") {
-        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
+        // Keep the stored schedule, in which a relative delay is already resolved to a fixed time. Otherwise the delay would start again.
         wanted.spec.schedule = spec.schedule.clone();
     }
     let request = v1::UpdateRequest {
@@ -289,13 +291,13 @@ async fn build_apply_reply(
             find_warnings(&leadership, &view, id, result),
         )
     };
-    // The change was made, even if the task is gone by now.
+    // Report success even if the task has been deleted meanwhile, because the change itself was made.
     let (task, warnings) = api.compute(read).await?;
     let task = task.unwrap_or_else(|_| v1::Task { id: id.0, generation, ..Default::default() });
     Ok(ApplyReply { result: result.into(), task: Some(task), generation, changed, warnings })
 }
 
-/// Returns the warnings about an applied task. An unchanged one gets no advice, because files are applied again and again.
+/// Returns the warnings about an applied task. Advice is omitted if the task is unchanged, because users apply the same files repeatedly.
 fn find_warnings(leadership: &Leadership, view: &impl View, id: TaskId, result: ApplyResult) -> Vec<String> {
     let mut found = warnings::for_task(&leadership.auth.shared, view, id).or_stop();
     if result != ApplyResult::Unchanged {

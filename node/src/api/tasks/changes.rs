@@ -1,4 +1,5 @@
-//! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
+//! Handlers that change tasks, runs and the scheduler. The leader validates each request, computes the command, and proposes it under the
+//! caller's request key.
 
 use super::warnings;
 use crate::api::idempotency::RequestContext;
@@ -30,7 +31,7 @@ use sched_proto::v1::{
 };
 use sched_raft::ProposeError;
 
-/// How often to compute a change again when concurrent changes of the task conflict with it.
+/// Maximum number of tries for a change that conflicts with concurrent changes to the same task.
 pub(crate) const TRIES_ON_CONFLICT_MAX: usize = 5;
 
 pub(crate) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
@@ -62,7 +63,7 @@ pub(crate) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result
         return run_reply(&reply);
     }
     if check_params(api, &task, &params).await.is_err() {
-        // A new leader may not have applied the newest definition yet.
+        // Catch up with the log and check again, because a new leader may not have applied the task's newest definition yet.
         api.read_barrier().await?;
         check_params(api, &task, &params).await?;
     }
@@ -73,7 +74,7 @@ pub(crate) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result
     Ok(reply)
 }
 
-/// Checks values against the declarations of a task.
+/// Checks parameter values against the parameters that the task declares.
 async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String)]) -> Result<(), ApiError> {
     let view = api.replica.view();
     let (task, _) = task_and_status(&view, reads::resolve_task(&view, &api.caller.access, task)?)?;
@@ -100,7 +101,7 @@ pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) 
     run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
 }
 
-/// Sets the state's time back to leader time, which a majority's clocks confirm.
+/// Sets the time of the replicated state back to the leader's time. The clocks of a majority of nodes must confirm the leader's time.
 pub(crate) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) -> Result<ResetClockReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Some(to) = api.leadership.term().and_then(|term| term.rewind_target()) else {
@@ -185,15 +186,16 @@ pub(crate) async fn forget_worker(
     Ok(ForgetWorkerReply {})
 }
 
-/// Clears the spool in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues
-/// where the first one stopped.
+/// Clears the spool in steps of bounded size. Only the first step uses the caller's request key. A repeated call gets the stored reply for
+/// that step, then continues where the original call stopped.
 pub(crate) async fn clear_spool(api: &CallerApi, mut call: ClearSpoolRequest) -> Result<ClearSpoolReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let upto = api.metadata().spool_tail;
     Ok(ClearSpoolReply { removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await? })
 }
 
-/// Repeats a bounded command until nothing is left, and returns the sum of its counts. Only the first step has the request key.
+/// Proposes `command` repeatedly until its reply says that no work is left. Each step handles a limited number of records. Returns the
+/// total number of records handled. Only the first step carries the request key.
 pub(crate) async fn propose_in_steps(
     api: &ApiContext,
     mut context: RequestContext,
@@ -222,14 +224,15 @@ pub(crate) struct TaskSnapshot {
 }
 
 impl TaskSnapshot {
-    /// Returns the due occurrences that the task loses to a new schedule that begins with `next`.
+    /// Returns the occurrences that are already due, and that replacing the schedule would drop. `next` is the first run time of the new
+    /// schedule.
     pub(crate) fn due_occurrences(&self, zones: &SystemZones, next: NextRun, now: Timestamp) -> Option<DueOccurrences> {
         let recurrence = compile_schedule(&self.task.spec, zones).ok()?;
         due_before_reschedule(&self.status, &mut Occurrences::new(&recurrence, &self.calendars), next, now)
     }
 }
 
-/// Returns a task as the caller may see it.
+/// Reads a task with its status and calendars. Fails if the task does not exist or the caller may not see it.
 pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot, ApiError> {
     let view = &api.replica.view();
     let id = reads::resolve_task(view, &api.caller.access, task)?;
@@ -238,7 +241,8 @@ pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot,
     Ok(TaskSnapshot { id, task, status, calendars })
 }
 
-/// Computes and proposes a change. Retries if the task changed meanwhile. A repeated call computes nothing.
+/// Computes and proposes a change. Retries if the task changed meanwhile. If the request key was already used, returns the stored reply
+/// instead.
 pub(crate) async fn propose_with_retry<T>(
     api: &CallerApi,
     context: &RequestContext,
@@ -289,7 +293,7 @@ pub(crate) async fn reschedule_task(api: &CallerApi, mut call: MoveRequest) -> R
     Ok(complete_task_reply(api, reply).await)
 }
 
-/// Returns the command that moves a task's start.
+/// Returns the command that changes a task's start time.
 fn build_move_command(
     zones: &SystemZones,
     seen: TaskSnapshot,
@@ -315,10 +319,10 @@ fn build_move_command(
         }
     };
     task.spec.schedule = schedule.clone();
-    // Validate against empty defaults. With the task's own policy as the defaults, the entries of its lists would be added twice.
+    // Validate against empty defaults. If the task's own policy served as the defaults, its list entries would be added twice.
     validate::validate_task_spec(&task.spec, &Policy::default())?;
     let recurrence = compile_schedule(&task.spec, zones)?;
-    // `apply` rejects the change if the task has ended or changed by then.
+    // The task's state is not checked here, because `apply` rejects the command if the task has ended or changed meanwhile.
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let next = first_run(&schedule, &occurrences, &status.policy, late_ok, now)?;
     let generation = pinned.unwrap_or(status.generation);
@@ -335,7 +339,8 @@ pub(crate) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<T
                 let next = run_time_on_resume(&due, now);
                 (next, missed_during_pause(&seen.status, &mut due, now))
             }
-            // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
+            // The schedule does not compile on this node, for example because its time zone is missing. Leave the search for the next run
+            // time to the ticker.
             Err(_) => {
                 let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
                 (gave_up, None)
@@ -383,7 +388,7 @@ pub(crate) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Resu
     Ok(reply)
 }
 
-/// Applies items without their request keys, and returns the reply to the last one.
+/// Applies commands to staged tables for a dry run, ignoring their request keys. Returns the reply to the last command.
 pub(crate) fn apply_to_staged_tables(
     tables: &mut StagedView<impl View>,
     now: Timestamp,

@@ -31,7 +31,7 @@ use sched_proto::v1::{
     TaskReply, UpdateRequest,
 };
 
-/// Index entries of ended runs read per round.
+/// Maximum number of entries read from the index of ended runs in one round of deleting history.
 const INDEX_READS_PER_ROUND_MAX: usize = 4096;
 
 pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
@@ -51,7 +51,7 @@ pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<T
     Ok(reads::complete_task_reply(api, TaskReply { warnings, ..reply }).await)
 }
 
-/// What the leader needs to know to validate and complete a new definition.
+/// The data that the leader needs to validate a new task definition and fill in its defaults.
 #[derive(Clone)]
 pub(crate) struct UpdateContext {
     /// Default policies.
@@ -64,7 +64,7 @@ pub(crate) struct UpdateContext {
 impl UpdateContext {
     pub(crate) fn read(api: &CallerApi, spec: Option<&v1::TaskSpec>) -> Result<Self, ApiError> {
         let view = api.replica.view();
-        // The name is a placeholder; only the namespace is used.
+        // Only the namespace is needed, so pass a placeholder as the calendar name.
         let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
         let (namespace, _) = from_wire::calendar_name(namespace, "any".to_owned())?;
         api.caller.access.check_call(Call::Update, Some(&namespace))?;
@@ -90,14 +90,14 @@ impl UpdateContext {
         let stored = &seen.task.spec;
         let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored), now)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
-            // Keep the seed, so that a renamed task keeps its times.
+            // Keep the jitter seed, so that renaming a task does not change its run times.
             jitter.seed = match stored.bounds.jitter {
                 Some(before) => before.seed,
                 None => jitter_seed(spec.name.as_deref(), context),
             };
         }
         if spec == *stored {
-            // The definition is unchanged. Propose it anyway, so that `apply` stores the reply for a repeated request.
+            // The definition is unchanged. Propose it anyway, so that the state machine stores the reply in case the request is repeated.
             return Ok(Command::Update {
                 task: TaskRef::Id(seen.id),
                 generation: call.generation,
@@ -110,7 +110,7 @@ impl UpdateContext {
         let policy =
             validate::validate_task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &self.defaults))?;
         check_task(&self.rules, &spec, &policy)?;
-        // `H` in a cron expression depends on the name.
+        // Renaming a cron task can change its run times, because `H` in a cron expression is a hash of the task's name.
         let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
         let (next, due) = if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
             (None, None)
@@ -138,7 +138,7 @@ impl UpdateContext {
     }
 }
 
-/// Keeps the stored start of recurrence rules that do not state one.
+/// If the new definition has recurrence rules without a start time, copies the start time from the stored definition.
 fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpec {
     if let (Some(v1::schedule::Form::Rrule(rule)), Schedule::Rrule { dtstart, .. }) =
         (wire.schedule.as_mut().and_then(|schedule| schedule.form.as_mut()), &stored.schedule)
@@ -175,8 +175,8 @@ pub(crate) async fn list_revisions(
     Ok(v1::ListRevisionsReply { revisions })
 }
 
-/// Deletes in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues where the
-/// first one stopped.
+/// Deletes a task's history in steps of bounded size. Only the first step uses the caller's request key. A repeated call gets the stored
+/// reply for that step, then continues where the original call stopped.
 pub(crate) async fn delete_history(
     api: &CallerApi,
     mut call: DeleteHistoryRequest,
@@ -186,7 +186,8 @@ pub(crate) async fn delete_history(
     let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
     let outcomes = outcomes_for_state(call.state)?;
     let before = before.unwrap_or(Timestamp::MAX);
-    // Delete ledger lines only together with runs of all outcomes: lines about missed and skipped occurrences have no outcome.
+    // Delete ledger lines only if the request does not filter by outcome, because lines about missed and skipped occurrences have no
+    // outcome.
     let mut lines_before = (outcomes.len() == 2).then_some(before);
     let id = reads::resolve_task(&api.replica.view(), &api.caller.access, &task)?;
     let mut scan = HistoryScan { task: id, outcomes, before, from: None };
@@ -231,10 +232,10 @@ fn outcomes_for_state(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
 /// Scan of a task's ended runs.
 struct HistoryScan {
     task: TaskId,
-    /// Outcomes still to scan, starting with the last.
+    /// Outcomes whose indexes remain to be scanned. The last element is scanned first.
     outcomes: Vec<RunOutcome>,
     before: Timestamp,
-    /// Position in the current outcome's index.
+    /// Key at which the scan continues, in the index for the last element of `outcomes`.
     from: Option<Vec<u8>>,
 }
 

@@ -1,4 +1,4 @@
-//! Submission of tasks: one or several.
+//! Handlers that submit one task or a batch of tasks.
 
 use super::warnings;
 use crate::api::idempotency::RequestContext;
@@ -33,9 +33,10 @@ use tonic::Status;
 /// When to assign the run of a task that is due immediately.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AssignMode {
-    /// In the entry that accepts the task, if a slot is free. Only for a single task.
+    /// Assign the run in the same log entry that accepts the task, if a worker has a free slot. This is used only when a single task is
+    /// submitted.
     Now,
-    /// By the dispatcher, so that many tasks share its entry.
+    /// Leave the run to the dispatcher, which assigns many runs in one log entry.
     Later,
 }
 
@@ -88,7 +89,7 @@ async fn submit_batch(
     } else {
         api.clock.now()
     };
-    // The leader's tables contain everything acknowledged.
+    // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let basis = SubmitContext::new(api, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
     let mut calendars = CalendarCache::default();
@@ -141,7 +142,8 @@ async fn submit_batch(
     replies
 }
 
-/// Adds the slower warnings to the replies at these positions. The tasks are accepted, so a failure here only loses warnings.
+/// Computes the expensive warnings, and adds them to the replies at `positions`. The tasks are already accepted, so a failure here only
+/// loses warnings.
 async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Result<TaskReply, Failure>]) {
     let tasks =
         positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
@@ -158,7 +160,7 @@ fn task_preparation_failure() -> Failure {
     convert::failure(FailureKind::Internal, "a task could not be prepared")
 }
 
-/// Replaces the documents of requests with their tasks.
+/// Parses the task document in each request, and replaces the document with the task that it describes.
 async fn read_documents(
     api: &CallerApi,
     requests: Vec<SubmitRequest>,
@@ -185,7 +187,7 @@ async fn read_documents(
     api.auth.effort.run_each(api.caller.principal, requests, read).await
 }
 
-/// Returns the requirements of a task whose run is ready as soon as it is accepted.
+/// Returns what a submitted task requires of a worker, if its run can start as soon as the task is accepted. Otherwise returns `None`.
 fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirements> {
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
@@ -215,8 +217,8 @@ fn depends_on_time(request: &SubmitRequest) -> bool {
     !matches!(schedule_form(request), None | Some(Form::Now(_) | Form::Manual(_)))
 }
 
-/// Whether the first run time needs a search (rules, calendars), or the action has regular expressions or a template to check. Other tasks
-/// need only arithmetic.
+/// Whether preparing the task takes more than simple arithmetic. This is true if finding the first run time requires searching rules or
+/// calendars, or if the action has regular expressions or a template to check.
 fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
     match request.task.as_ref().and_then(|task| task.action.as_ref()?.kind.as_ref()) {
         Some(Kind::Http(http)) if http.expect.is_some() || !http.expect_headers.is_empty() => return true,
@@ -231,7 +233,7 @@ fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
     matches!(schedule_form(request), Some(Form::Cron(_) | Form::Rrule(_)))
 }
 
-/// What the leader needs to know to validate and complete the tasks of a caller.
+/// The data that the leader needs to validate a caller's new tasks and fill in their defaults.
 pub(crate) struct SubmitContext<V> {
     caller: Caller,
     now: Timestamp,
@@ -252,7 +254,7 @@ impl<V: View> SubmitContext<V> {
         }
     }
 
-    /// Converts a request into the item that is proposed.
+    /// Converts a request into a command with its caller and request key, ready to be proposed.
     fn prepare(
         &self,
         calendars: &mut CalendarCache,
@@ -281,7 +283,8 @@ impl<V: View> SubmitContext<V> {
             jitter.seed = jitter_seed(spec.name.as_deref(), context);
         }
         let recurrence = compile_schedule(&spec, &*self.zones)?;
-        // `Now` stays as it is: such a task becomes ready in the log entry that accepts it.
+        // Convert a `Schedule::In` delay to a fixed time. `Schedule::Now` needs no fixed time, because such a task becomes ready in the log
+        // entry that accepts it.
         if matches!(spec.schedule, Schedule::In { .. }) {
             spec.schedule = spec.schedule.resolve_delay(self.now);
         }
@@ -293,7 +296,8 @@ impl<V: View> SubmitContext<V> {
     }
 }
 
-/// Returns the seed of a task's jitter: from its name, so that a task submitted again keeps its times, otherwise from the request key.
+/// Returns the seed for a task's jitter. The seed is a hash of the task's name, so a resubmitted task keeps its run times. If the task has
+/// no name, the request key is hashed instead.
 pub(crate) fn jitter_seed(name: Option<&str>, context: &RequestContext) -> u64 {
     let bytes = match (name, &context.key) {
         (Some(name), _) => name.as_bytes().to_vec(),

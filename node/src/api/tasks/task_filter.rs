@@ -1,4 +1,4 @@
-//! The filter by namespace, labels and name that the lists of tasks, runs and queues share with the timeline and with watchers.
+//! Filters tasks by namespace, labels and name. The timeline, watchers, and the lists of tasks, runs and queues all use this filter.
 
 use crate::status;
 use crate::status::ApiError;
@@ -9,20 +9,20 @@ use sched_core::task::Task;
 use std::collections::BTreeMap;
 use tonic::Status;
 
-/// Selects the tasks that match all of its fields. The default selects every task.
+/// A task passes this filter if it matches every field. The default filter selects every task.
 #[derive(Default)]
 pub(crate) struct Filter {
     pub(crate) namespace: Option<String>,
     pub(crate) labels: BTreeMap<String, String>,
-    /// Part of the name or of the title of a job, in lower case; empty for every task.
+    /// Lower-case substring to look for in the task's name or job title. An empty string matches every task.
     pub(crate) text: String,
 }
 
 impl Filter {
-    /// Reads a filter.
+    /// Builds a filter from the fields of a request.
     ///
     /// # Errors
-    /// The string is too long for a name.
+    /// Fails if `text` is longer than a task name can be.
     pub(crate) fn new(namespace: Option<String>, labels: BTreeMap<String, String>, text: &str) -> Result<Self, Status> {
         if text.len() > NAME_BYTES_MAX {
             let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
@@ -52,12 +52,12 @@ impl Filter {
     /// Checks that the caller has access to the namespace that the filter names.
     ///
     /// # Errors
-    /// The caller has no access to that namespace.
+    /// Fails if the caller has no access to that namespace.
     pub(crate) fn check_access(&self, access: &Access, call: Call) -> Result<(), ApiError> {
         self.namespace.iter().try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
     }
 
-    /// Returns the namespaces to read one after the other; `None` stands for all at once.
+    /// Returns the namespaces to scan, in order. A single `None` means one scan across all namespaces.
     pub(crate) fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
         match (&self.namespace, access.rights.all_namespaces().names()) {
             (Some(namespace), _) => vec![Some(namespace.clone())],

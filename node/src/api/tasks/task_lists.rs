@@ -1,5 +1,5 @@
-//! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the
-//! state QUEUED, which most tasks have.
+//! Lists of tasks. Each sort order and each state has an index, so the cost of a page does not depend on the number of tasks. Only the
+//! state QUEUED has no index, because most tasks are in that state.
 
 use super::task_filter::Filter;
 use crate::api::CallerApi;
@@ -34,7 +34,7 @@ const NAMES_READ_MAX: usize = 50_000;
 /// Index entries read at once.
 pub(crate) const INDEX_PAGE_SIZE: usize = 1024;
 
-/// An index with tasks in its keys or values.
+/// An index whose keys or values contain task ids.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Index {
     Tasks,
@@ -47,7 +47,7 @@ enum Index {
     Spool,
 }
 
-/// A task in an index.
+/// A decoded index entry that refers to a task.
 struct Entry {
     task: TaskId,
     /// The run that the entry belongs to, if any.
@@ -68,12 +68,12 @@ impl Index {
         }
     }
 
-    /// Whether the newest entries, which are the last ones, come first.
+    /// Whether the index is read backwards, so that its newest entries are listed first.
     fn is_newest_first(self) -> bool {
         matches!(self, Index::List | Index::Unfinished | Index::Ended)
     }
 
-    /// Returns the task of an entry; `None` for entries that belong to something else.
+    /// Decodes the task that an index entry refers to. Returns `None` if the entry does not represent a task.
     fn decode_entry(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, StorageFault> {
         let damaged = || StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()));
         let task = match self {
@@ -97,12 +97,12 @@ impl Index {
     }
 }
 
-/// A range of an index to read, for tasks in one state or in any.
+/// A key range to read from an index, optionally limited to tasks in one state.
 struct IndexScan {
     index: Index,
     range: (Vec<u8>, Vec<u8>),
     state: Option<TaskState>,
-    /// Beginning of the names to read in every namespace; empty for the whole range.
+    /// Name prefix to look up in every namespace. If it is empty, the whole range is read.
     prefix: String,
 }
 
@@ -115,7 +115,7 @@ impl IndexScan {
         Self { state: Some(state), ..self }
     }
 
-    /// Returns the next entries after a key, which is empty in the beginning.
+    /// Returns the index entries that follow the key `after`. For the first batch, `after` is empty.
     fn next_entries(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         if !self.prefix.is_empty() {
             return self.next_names(view, after);
@@ -133,8 +133,8 @@ impl IndexScan {
         }
     }
 
-    /// Returns the next names with the prefix, from one namespace after the other. The first name of each namespace is always included,
-    /// because reading it is how the namespace is found.
+    /// Returns the next entries of the name index that match the prefix, going through the namespaces in order. The first name in each
+    /// namespace is included even if it does not match, because the scan discovers a namespace by reading that name.
     fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         let (mut found, mut after) = (Vec::new(), after.to_vec());
         while found.len() < INDEX_PAGE_SIZE {
@@ -160,14 +160,15 @@ impl IndexScan {
         Ok(found)
     }
 
-    /// Whether this scan lists the task at this entry. A task with several entries is listed only at the entry of its newest run.
+    /// Whether to list the task that this index entry refers to. If a task has entries for several runs, only the entry for the newest run
+    /// counts.
     fn includes(&self, entry: &Entry, status: &TaskStatus) -> bool {
         let newest = status.live.iter().chain(&status.deferred).max();
         self.state.is_none_or(|state| state == status.state) && (entry.run.is_none() || entry.run.as_ref() == newest)
     }
 }
 
-/// Returns the ranges to read, one after the other.
+/// Returns the index ranges to scan for a query, in reading order.
 fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     let (filter, states) = (&wanted.filter, &wanted.states);
     let scopes = filter.namespaces_to_read(access);
@@ -224,10 +225,10 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
 /// Position in a list: the number of the index scan, and the last key that this scan has read.
 pub(crate) type Position = (usize, Vec<u8>);
 
-/// Reads a cursor; an empty one is the beginning.
+/// Decodes a cursor. An empty cursor means the start of the list.
 ///
 /// # Errors
-/// The cursor is malformed.
+/// Fails if the cursor is malformed.
 pub(crate) fn decode_cursor(cursor: &str) -> Result<Position, Status> {
     if cursor.is_empty() {
         return Ok((0, Vec::new()));
@@ -273,24 +274,25 @@ pub(crate) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<List
     Ok(offload(move || read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await?)
 }
 
-/// What a list is asked for.
+/// The filters and the sort order of a request to list tasks.
 #[derive(Default)]
 struct TaskQuery {
     filter: Filter,
     order: TaskOrder,
     /// The states to list; empty for all.
     states: Vec<TaskState>,
-    /// Beginning of the names.
+    /// Prefix that task names must start with.
     prefix: String,
     failing: bool,
     paused: bool,
     due_before: Option<Timestamp>,
-    /// When the list is read.
+    /// The time of the request.
     now: Timestamp,
 }
 
 impl TaskQuery {
-    /// Returns the order of the list. Without one, a filter that has an index decides.
+    /// Returns the sort order of the list. If the request specifies no order but uses a filter that has an index, the list follows the
+    /// order of that index.
     fn order(&self) -> TaskOrder {
         match self.order {
             TaskOrder::Unspecified if self.failing => TaskOrder::Failing,
@@ -368,7 +370,7 @@ fn read_page(
     Ok(ListTasksReply { tasks: page.into_items(), cursor: String::new() })
 }
 
-/// Returns up to `limit` tasks whose names begin with a string, from the index of names.
+/// Uses the name index to find up to `limit` tasks whose names start with `text`.
 pub(crate) fn find_by_name_prefix(
     view: &impl View,
     access: &Access,
@@ -396,7 +398,7 @@ pub(crate) fn find_by_name_prefix(
     Ok(found)
 }
 
-/// Returns a string in a key of the index of names: the namespace or the name. Each ends with a terminator.
+/// Extracts the namespace (`place` 0) or the task name (`place` 1) from a key of the name index. Both parts end with a zero byte.
 fn name_key_part(key: &[u8], place: usize) -> String {
     let mut parts = key.split(|byte| *byte == 0);
     String::from_utf8_lossy(parts.nth(place).unwrap_or_default()).into_owned()
@@ -410,7 +412,7 @@ fn decode_key_name(key: &[u8]) -> String {
     name_key_part(key, 1)
 }
 
-/// Returns the occurrences that have fallen into a task's pause so far.
+/// Returns the occurrences that the task has missed so far because it is paused.
 fn occurrences_missed_during_pause(
     view: &impl View,
     zones: &SystemZones,

@@ -1,6 +1,8 @@
-//! Warnings about a task whose runs or notifications would fail. It is accepted all the same: a secret may be set later.
+//! Warnings about a task whose runs or notifications would fail. The task is still accepted, because the cause can be fixed later, for
+//! example by setting a secret.
 //!
-//! [`advise`] adds the warnings that depend on workers and on the schedule. They need a search, so a submit gets them only on request.
+//! [`advise`] adds the warnings that depend on workers and on the schedule. These warnings require a search, so a `Submit` call returns
+//! them only if the caller asks.
 
 use crate::keys::secrets::may_send_to;
 use crate::leader::alerts::notify::{Endpoint, check_relay};
@@ -19,7 +21,8 @@ use sched_core::text::truncate_for_message;
 use sched_core::{StorageFault, TaskId, Timestamp};
 use sched_proto::action::{Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_names, with_action_summary};
 
-/// Returns the warnings about a stored task. The rules of its namespace may be newer than it is.
+/// Returns the warnings about a stored task. It also checks the namespace's rules, because they may have changed since the task was
+/// accepted.
 pub(crate) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
     let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
         return Ok(Vec::new());
@@ -39,7 +42,7 @@ pub(crate) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -
     Ok(warnings)
 }
 
-/// Returns the warnings about a definition. They say nothing about the secrets of other namespaces.
+/// Returns the warnings about a task definition. The warnings reveal nothing about secrets in other namespaces.
 pub(crate) fn for_definition(
     shared: &SharedNodeState,
     view: &impl View,
@@ -72,7 +75,7 @@ pub(crate) fn for_definition(
     Ok(warnings)
 }
 
-/// Returns warnings that a stored task will not run when its owner expects it to.
+/// Returns warnings if a stored task will not run at the times its owner probably expects.
 pub(crate) fn advise(leadership: &Leadership, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
     let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
         return Ok(Vec::new());
@@ -86,7 +89,7 @@ pub(crate) fn advise(leadership: &Leadership, view: &impl View, id: TaskId) -> R
     Ok(warnings.into_iter().flatten().collect())
 }
 
-/// Warns that a calendar closes the next occurrence.
+/// Returns a warning if the task's next occurrence falls in a period that a calendar excludes.
 fn check_next_run(shared: &SharedNodeState, view: &impl View, task: &Task, status: &TaskStatus) -> Option<String> {
     if task.spec.bounds.calendars.is_empty() {
         return None;
@@ -109,14 +112,14 @@ fn check_next_run(shared: &SharedNodeState, view: &impl View, task: &Task, statu
     Some(format!("{next} is closed by calendar {calendar:?}; {open}. --on-closed before or after moves such a run"))
 }
 
-/// Warns of a schedule that skips the months or years that do not have its day.
+/// Returns a warning if the schedule skips some months or years because they lack the day that it names, such as the 31st.
 fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
     let skipped = describe_skipped_months(&spec.schedule, spec.name.as_deref().unwrap_or_default(), &*shared.zones)?;
     let last_day = if matches!(spec.schedule, Schedule::Cron { .. }) { "L" } else { "BYMONTHDAY=-1" };
     Some(format!("{skipped}; {last_day} stands for the last day of a month"))
 }
 
-/// Warns that no worker has the queue and the labels that a task requires.
+/// Returns a warning if no worker serves the task's queue and has the labels that the task requires.
 pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
     let (queue, placement) = (status.queue.as_deref(), &status.policy.run.placement);
     let wanted = WorkerRequirements::for_new_run(&status.namespace, queue, placement);
@@ -133,7 +136,7 @@ pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Opt
     })
 }
 
-/// Warns of an address to which this node cannot send.
+/// Returns a warning as `Err` if this node cannot send notifications to the rule's address.
 fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), String> {
     let Some(NotifyTarget::Address(address)) = rule.target() else {
         return Ok(());
@@ -144,7 +147,7 @@ fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), Stri
     }
 }
 
-/// Warns of receivers that were deleted, or do not accept notifications.
+/// Returns a warning for each notification receiver that was deleted or does not accept notifications.
 fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> Result<Vec<String>, StorageFault> {
     let mut warnings = Vec::new();
     for to in find_receivers(view, namespace, rules)?.iter().chain(rules.iter().filter_map(NotifyRule::target)) {
@@ -158,14 +161,15 @@ fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> R
     Ok(warnings)
 }
 
-/// Warns of a command line in the place of a program's name. No shell reads it.
+/// Returns a warning if the program name looks like a whole command line. That would not work, because programs are started without a
+/// shell.
 fn check_program(action: &Action) -> Option<String> {
     let program = match action {
         Action::Command(command) => command.argv.first()?,
         Action::Container(container) => container.entrypoint.first()?,
         _ => return None,
     };
-    // `/opt/My App/run` is one path.
+    // Do not warn about a single path that contains spaces, such as `/opt/My App/run`.
     let continues_path = |word: &str| program.starts_with('/') && word.contains('/') && !word.starts_with(['/', '-']);
     let advice = if program.contains(['|', '&', ';', '<', '>', '$', '`', '*', '\n']) {
         "for the syntax of a shell, use: /bin/sh -c '…'"

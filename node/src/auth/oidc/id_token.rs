@@ -1,5 +1,6 @@
-//! Checks ID tokens. `jsonwebtoken` reads tokens and keys, and checks issuer and audience. It gets its cryptography from `ring`, because
-//! its own choices are the crate `rsa` and a second C library. Times are compared here, with the node's clock.
+//! Verifies ID tokens. The crate `jsonwebtoken` parses tokens and keys, and checks the issuer and the audience. We supply `ring` as its
+//! cryptography backend, because its built-in backends would add the crate `rsa` or a second C library. This module checks the token's
+//! timestamps itself, against the node's clock.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
@@ -13,16 +14,16 @@ use serde_json::Value;
 
 /// Tolerated difference between the clocks of node and provider.
 const CLOCK_SKEW_MS_MAX: i64 = 60_000;
-/// Keys that are tried for a token that names none.
+/// Maximum number of signing keys to try if the token has no key id.
 const KEYS_TRIED_MAX: usize = 16;
 
-/// The keys of a provider. One of an unknown kind must not make the others unreadable.
+/// A provider's public keys. They are kept as raw JSON, so that a key of an unknown type does not make the whole set unreadable.
 #[derive(Deserialize)]
 pub(super) struct KeySet {
     keys: Vec<Value>,
 }
 
-/// Returns the claims of a valid token. An error continues the words "the ID token".
+/// Verifies an ID token and returns its claims. Error messages are phrased to follow the words "the ID token", for example "has no expiry".
 pub(super) fn verify(
     token: &str,
     keys: &KeySet,
@@ -54,7 +55,7 @@ pub(super) fn verify(
 
 /// Checks signature, issuer and audience.
 fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, String> {
-    // An error means that it is installed already.
+    // Ignore the error, which only means that the cryptography provider is already installed.
     let _ = RING.install_default();
     let header = jsonwebtoken::decode_header(token).map_err(|error| format!("cannot be read: {error}"))?;
     let key_type = match header.alg {
@@ -89,7 +90,7 @@ fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, Stri
 static RING: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
-    // Only for writing keys.
+    // These utilities are needed only to write keys, which this module never does.
     key_utils: KeyUtils::new_unimplemented(),
 };
 
@@ -105,7 +106,7 @@ impl signature::Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let verified = match (self.0, self.1.kind()) {
             (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
-                // Some libraries write a sign byte (RFC 7518, 6.3.1.1), which `ring` rejects.
+                // Strip a leading zero from the modulus. Some libraries add it as a sign byte (RFC 7518, 6.3.1.1), and `ring` rejects it.
                 let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
                 RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature)
             }

@@ -1,4 +1,4 @@
-//! The duties that find problems, and that tell people and monitoring services.
+//! The leader's background duties that detect problems and notify people and monitoring services.
 
 pub(crate) mod monitor_pings;
 pub(crate) mod notify;

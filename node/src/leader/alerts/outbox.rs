@@ -1,7 +1,7 @@
-//! Outgoing requests that wait for their turn: notifications, and pings of runs.
+//! Queue for outgoing requests: notifications, and monitoring pings about runs.
 //!
-//! Each namespace has a [share](crate::shared::shares) of those that wait and of those in flight. Alarms come first, and need no share. A host that
-//! hangs delays only the requests of the same namespace to that host.
+//! Each namespace may use only a [share](crate::shared::shares) of the limits on waiting and in-flight requests. Cluster alarms are sent
+//! first and need no share. A request to a hanging host delays only other requests from the same namespace to the same host.
 
 use crate::shared::shares::{Permit, QuotaKey, Shares};
 use reqwest::Url;
@@ -20,12 +20,14 @@ pub(crate) struct OutboxLimits {
 pub(crate) struct Route {
     /// The sending namespace; `None` for an alarm of the cluster.
     namespace: Option<QuotaKey>,
-    /// Host and port, for this namespace: many namespaces use the same chat service.
+    /// Quota key for the target host and port. It includes the namespace, so that namespaces that use the same chat service have separate
+    /// limits.
     host: QuotaKey,
 }
 
 impl Route {
-    /// Returns the route to an address. An alarm has an empty namespace. Mails have an empty address: all go to one relay.
+    /// Returns the route from a namespace to a URL. For a cluster alarm, `namespace` is empty. All mails count as one host, because they go
+    /// through the same relay.
     pub(crate) fn new(namespace: &str, url: &str) -> Self {
         let origin = Url::parse(url).map(|url| url.origin().ascii_serialization());
         Self {
@@ -38,10 +40,10 @@ impl Route {
 /// The permits of a request in flight.
 pub(crate) type InFlight = (Permit, Option<Permit>);
 
-/// The waiting requests of a namespace with their hosts, oldest first.
+/// One namespace's waiting requests, oldest first. Each request is stored with its target host.
 type Line<T> = VecDeque<(QuotaKey, T, Option<Permit>)>;
 
-/// Waiting requests, and the counts of those in flight.
+/// Holds the waiting requests and counts the requests in flight.
 pub(crate) struct Outbox<T> {
     limits: OutboxLimits,
     lines: BTreeMap<Option<QuotaKey>, Line<T>>,
@@ -74,7 +76,8 @@ impl<T> Outbox<T> {
         dropped.map(|(_, request, _)| request)
     }
 
-    /// Takes the next request that is due and has a permit. It is in flight until the caller drops its permits.
+    /// Removes and returns the next request that is due and within the in-flight limits. The request counts as in flight until the caller
+    /// drops the returned permits.
     pub(crate) fn take(&mut self, is_due: impl Fn(&T) -> bool) -> Option<(T, InFlight)> {
         let first_due = |namespace: &Option<QuotaKey>| {
             let (index, _) = self.sendable_in(*namespace).find(|(_, request)| is_due(request))?;
@@ -91,18 +94,19 @@ impl<T> Outbox<T> {
         Some((request, (self.hosts.take(host), permit)))
     }
 
-    /// Returns the requests that would get a permit if they were due.
+    /// Returns the requests that the in-flight limits currently allow, whether or not they are due.
     pub(crate) fn sendable(&self) -> impl Iterator<Item = &T> {
         let found = self.lines.keys().flat_map(|namespace| self.sendable_in(*namespace));
         found.map(|(_, request)| request)
     }
 
-    /// Returns the requests of one namespace that the limits allow to be sent, with their positions in its line.
+    /// Returns a namespace's requests that can be sent now without exceeding the outbox's limits, each with its position in the namespace's
+    /// queue.
     fn sendable_in(&self, namespace: Option<QuotaKey>) -> impl Iterator<Item = (usize, &T)> {
         let has_room = namespace.is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
         let line = self.lines.get(&namespace).filter(|_| has_room);
         let all = line.into_iter().flatten().enumerate();
-        // Most requests of a long line wait for one host, which is looked up once.
+        // Remember the last host that was at its limit. This saves lookups, because most requests in a long queue wait for the same host.
         let mut full = None;
         all.filter_map(move |(index, (host, request, _))| {
             if full == Some(*host) || self.hosts.held_by(*host) >= self.limits.in_flight_per_host {

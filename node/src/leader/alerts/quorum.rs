@@ -1,6 +1,7 @@
-//! The alarm of a node that reaches no majority. The cluster cannot record it, so the node sends it itself.
+//! Sends an alarm if this node cannot reach a majority of the nodes. Without a majority the cluster cannot store the alarm, so the node
+//! sends it directly.
 //!
-//! Of several nodes without a majority that still reach each other, the one with the lowest number speaks.
+//! If several nodes in a minority can still reach each other, only the node with the lowest id sends the alarm.
 
 use super::notify;
 use crate::leader::cluster::clocks;
@@ -20,12 +21,12 @@ use tokio::time::{Instant, sleep};
 
 /// How often to check for a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the quorum must be missing before the alarm is sent. It is enough for many elections.
+/// How long the quorum must be missing before the alarm is sent. This leaves time for many election attempts.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// Attempts to tell a channel that the alarm is over: for an hour.
+/// Maximum number of attempts to tell a channel that the alarm is over. At one attempt per minute, this is an hour.
 const CLOSING_TRIES_MAX: u32 = 60;
 
-/// Watches for a majority until it is aborted.
+/// Checks for a quorum and sends an alarm while it is missing. Runs until the task is aborted.
 pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     let mut closings = JoinSet::new();
     loop {
@@ -35,14 +36,15 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
         while !has_quorum(&shared).await {
             if Instant::now() >= next_try && should_send_alarm(&shared).await {
                 next_try = Instant::now() + notify::REPEAT_INTERVAL;
-                // The end of an earlier alarm must not follow this one.
+                // Cancel pending "alarm is over" messages for an earlier alarm, so that they do not arrive after this new alarm.
                 closings.shutdown().await;
                 tracing::error!(text = alarm.report.message(), advice = alarm.report.advice(), "alarm");
                 send_alarm(&shared, &alarm, &mut told).await;
             }
             sleep(CHECK_INTERVAL).await;
         }
-        // Send the end of the alarm to every channel that was tried: the alarm may have arrived even without a response.
+        // Send the "alarm is over" message to every channel that this node tried to alert. A channel may have received the alarm even if it
+        // did not respond.
         for channel in told.into_keys() {
             closings.spawn(send_end(shared.clone(), channel, alarm.clone()));
         }
@@ -54,7 +56,8 @@ async fn has_quorum(shared: &SharedNodeState) -> bool {
     !belongs || shared.replica.read_barrier().await.is_ok()
 }
 
-/// Sends the alarm to the default channels that have not accepted it yet, and repeats it for Alertmanager.
+/// Sends the alarm to the default channels that have not accepted it yet. Alertmanager channels get the alarm again even if they have
+/// accepted it.
 async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeMap<String, bool>) {
     let config = Config::read(&shared.replica.view()).or_stop();
     let mut channels = Channel::read_all(&shared.replica.view()).or_stop();
@@ -90,7 +93,8 @@ fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
     Problem::new(ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")), report, shared.clock.now())
 }
 
-/// Whether this node sends the alarm: no reachable member has a lower id. A restored cluster sends nothing before it is started.
+/// Whether this node should send the alarm, which is the case if no reachable member has a lower id. A cluster that was restored from a
+/// backup sends nothing until its scheduler is started.
 async fn should_send_alarm(shared: &SharedNodeState) -> bool {
     let config = Config::read(&shared.replica.view()).or_stop();
     if config.default_channels().is_empty() || shared.metadata().restored_from.is_some() {

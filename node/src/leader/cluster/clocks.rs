@@ -1,12 +1,13 @@
 //! Compares leader time with the other voters' clocks.
 //!
-//! Leader time slowly follows the median of the voters' clocks. When it differs too much from the majority, or the state's time is too far
-//! ahead, nothing is fired. If a majority agrees on another time, this node tries to hand over leadership. If no majority agrees on any
-//! time (for example, one of three nodes is down and one is wrong), only the node whose clock is farther from the state's time hands over,
-//! so that leadership does not alternate.
+//! Leader time slowly follows the median of the voters' clocks. No due task is started while leader time differs too much from the
+//! majority's time, or while the time in the replicated state is too far ahead. If a majority agrees on another time, this node tries to
+//! hand over leadership. If no majority agrees on any time (for example, one of three nodes is down and one is wrong), the leader hands
+//! over only if its clock is the one farther from the time in the replicated state. This keeps leadership from passing back and forth.
 //!
 //! Clocks may be set while nodes run: a machine without a battery boots with an arbitrary time, and NTP corrects it later. A single voter
-//! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, it is set back.
+//! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, the leader sets the
+//! state's time back.
 
 use crate::auth::internal_request;
 use crate::health::SKEW_MS_MAX;
@@ -29,29 +30,32 @@ use tokio::time::timeout;
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a single voter checks its own clock.
 const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay before the first comparison is repeated while no majority answers, and before the second one, which asks all voters.
+/// Delay between a term's first clock comparison and the next. If no majority replied, the leader then repeats the first comparison.
+/// Otherwise it compares its clock with all voters.
 const FIRST_COMPARE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Delay before a voter that has not answered is asked again in the first comparison, on which all starts wait.
+/// Delay before the leader retries a voter that did not reply to the first clock comparison of the term. It is short, because no due task
+/// starts until that comparison is complete.
 const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Timeout for the first comparison. The set of voters may change meanwhile.
+/// Timeout for a term's first clock comparison. It is needed because the set of voters may change while the leader waits for replies.
 const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for one reply. A late reply says little about the clock.
+/// Timeout for one voter's reply. A slower reply would give too imprecise a clock measurement.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Differences up to this are network latency.
+/// Clock differences up to this value are attributed to network latency and are not corrected.
 const IGNORED_SKEW_MS_MAX: i64 = 5;
 
-/// One voter's clock, compared with this node's leader time.
+/// The difference between one voter's clock and leader time, which is the time that this node uses as the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ClockSkew {
     /// Node id.
     pub(crate) node: u64,
     /// Client address.
     pub(crate) address: String,
-    /// Positive if its clock is ahead of leader time, negative if behind.
+    /// Positive if the voter's clock is ahead of leader time, negative if behind.
     pub(crate) ahead_ms: i64,
 }
 
-/// Compares clocks until the term ends. Nothing is fired before the first comparison, which ends as soon as a majority has answered.
+/// Compares clocks until the term ends. No due task is started until the first comparison is complete, which happens as soon as a majority
+/// has replied.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut first = true;
     let mut own = ClockJumpDetector::new(&term);
@@ -95,27 +99,29 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 COMPARE_INTERVAL
             }
             ClockCheckResult::StateAhead { ms } => {
-                // Another leader would see the same, so handing over does not help.
+                // Do not hand over leadership, because the time in the replicated state would be ahead of any other leader's clock too.
                 term.clock.set_confirmed(true);
                 term.state_ahead.store(true, Ordering::Relaxed);
                 suspend_starting_due_tasks(&term, "the state's time is ahead of the majority's clocks", ms);
-                // If a voter is missing or disagrees, wait until the clocks catch up or an operator resets the time.
+                // Set the state's time back only if all voters replied and agree. Otherwise wait until the clocks catch up or an operator
+                // resets the time.
                 if !first && all_clocks_agree(&term, voters) {
                     rewind_clock(&term, ms).await;
                 }
                 period
             }
         };
-        // Ask all voters soon, to find any wrong clock.
+        // The first clock comparison may have included only a majority of the voters. Repeat it soon with all voters, to find any wrong
+        // clock.
         let pause = if first { FIRST_COMPARE_RETRY_DELAY } else { pause };
         first &= verdict == ClockCheckResult::Unknown;
         tokio::time::sleep(pause).await;
     }
 }
 
-/// Detects changes of a single voter's own clock.
+/// Detects jumps of the system clock when this node is the only voter.
 struct ClockJumpDetector {
-    /// Time since boot and wall clock at the last check.
+    /// The time since boot and the wall-clock time, both as of the last check.
     last: (Duration, Timestamp),
 }
 
@@ -124,7 +130,7 @@ impl ClockJumpDetector {
         Self { last: (shared.clock.since_boot(), shared.clock.now()) }
     }
 
-    /// Follows the wall clock. After a change, nothing is fired until the new time is confirmed.
+    /// Makes leader time follow the wall clock. If the wall clock has jumped, no due task is started until the new time is confirmed.
     fn follow_wall_clock(&mut self, term: &LeaderTerm) {
         term.clock.follow_wall_clock();
         let (boot, wall) = std::mem::replace(self, Self::new(term)).last;
@@ -143,7 +149,8 @@ fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
     known.len() + 1 == voters && !known.iter().any(ClockSkew::exceeds_limit)
 }
 
-/// Sets the state's time back to leader time. Occurrences that were decided stay decided, so none runs twice.
+/// Sets the replicated state's time back to leader time. Occurrences that were already started or skipped are not handled again, so no
+/// occurrence runs twice.
 async fn rewind_clock(term: &LeaderTerm, ms: i64) {
     let to = term.clock.now();
     tracing::warn!(ms, %to, term = term.number, "all voters' clocks were set back, setting back the state's time");
@@ -157,16 +164,17 @@ fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[
     evaluate_clocks(voters, ahead_ms, shared.metadata().now.millis_since(shared.clock.now()))
 }
 
-/// Asks the other voters for their clocks until `enough` have answered. After a rolling restart, one may not listen yet, and the old leader
-/// may stop in the middle of its reply. So each is asked until it answers, and delays nothing but itself.
+/// Asks the other voters for their clocks until `enough` have replied. Each voter is retried independently, so a slow voter does not delay
+/// the other voters. Retries are needed during a rolling restart, when a voter may not be listening yet and the old leader may stop in the
+/// middle of its reply.
 async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
     let asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
-    // Return the replies that have arrived at the timeout: they may be enough if the set of voters has changed.
+    // On a timeout, return the replies received so far. They may still be enough, if the set of voters has changed.
     asked.take(enough).take_until(tokio::time::sleep(FIRST_COMPARE_TIMEOUT)).collect().await
 }
 
-/// Asks a voter for its clock until it answers, at the address that the membership has by then.
+/// Asks a voter for its clock until it replies. Each try looks up the voter's address again, in case it has changed.
 async fn measure_skew_with_retry(shared: &SharedNodeState, node: NodeId) -> ClockSkew {
     loop {
         let member = other_voters(shared).into_iter().find(|member| member.node == node);
@@ -186,7 +194,8 @@ fn other_voters(shared: &SharedNodeState) -> Vec<Member> {
     members
 }
 
-/// Stores the differences, and logs once when a clock goes wrong and when it is right again.
+/// Stores the measured clock differences. Logs one message when a voter's clock exceeds the allowed difference, and another when it is
+/// within the limit again.
 fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
     let mut known = term.clocks.lock();
     for new in &found {
@@ -215,7 +224,7 @@ impl ClockSkew {
 
 fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, first: bool) {
     term.clock.set_confirmed(true);
-    // The second comparison follows the first immediately, so do not adjust the time yet.
+    // Do not adjust leader time after a term's first comparison, because the second comparison follows almost immediately.
     if !first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
         term.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
@@ -233,13 +242,14 @@ fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
 }
 
 impl LeaderTerm {
-    /// Returns leader time if a majority's clocks confirm it and the state's time is too far ahead.
+    /// Returns the current leader time, if the time in the replicated state can be set back to it. Two conditions must hold: the state's
+    /// time is too far ahead, and a majority of clocks agrees with leader time.
     pub(crate) fn rewind_target(&self) -> Option<Timestamp> {
         self.state_ahead.load(Ordering::Relaxed).then(|| self.clock.now())
     }
 }
 
-/// Asks the other voters for their clocks until `enough` have answered. Voters that time out are left out.
+/// Asks the other voters for their current time, and waits until `enough` voters have replied. Voters that time out are left out.
 pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let others = other_voters(shared).into_iter();
     let asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
@@ -252,8 +262,8 @@ async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockS
     Some(ClockSkew { node: member.node.0, address: member.client_address, ahead_ms })
 }
 
-/// Returns a member's status, and its age in milliseconds. Another node, even of another cluster, may answer at the member's address by
-/// now; such replies are ignored.
+/// Fetches a member's status. Also returns the reply's estimated age in milliseconds, which is half the round trip. The reply is ignored if
+/// it comes from a different node or cluster that now uses the member's address.
 pub(crate) async fn fetch_member_status(shared: &SharedNodeState, member: &Member) -> Option<(StatusReply, i64)> {
     let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
     let mut request = internal_request(shared, StatusRequest {});
@@ -276,25 +286,27 @@ enum ClockCheckResult {
     Fine {
         ahead_ms: i64,
     },
-    /// A majority agrees on another time. `ms` is how far this node's clock is ahead of it.
+    /// A majority of voters agrees on a different time. This node's clock is `ms` milliseconds ahead of that time.
     Apart {
         ms: i64,
     },
-    /// No majority agrees on any time. `ms` is how far this node's clock is ahead of the most different one. `make_way` is set if another
-    /// voter's clock is closer to the state's time, the last time that a majority confirmed. This does not show which clock is right, but
-    /// it ends the search for a leader.
+    /// No majority agrees on any time. `ms` is how far this node's clock is ahead of the clock that differs most from it.
+    ///
+    /// `make_way` tells this leader to hand over leadership. It is set if another voter's clock is closer to the timestamp in the
+    /// replicated state, which is the newest timestamp that a majority has confirmed. That does not prove which clock is right, but it
+    /// stops leadership from moving back and forth.
     Unsettled {
         ms: i64,
         make_way: bool,
     },
-    /// The state's time is ahead of the majority's clocks.
+    /// The time in the replicated state is ahead of the clocks of a majority of voters.
     StateAhead {
         ms: i64,
     },
 }
 
-/// Returns the verdict, based on the clocks of this node and of all voters that answered. They must be a majority of all voters. Leader
-/// time is fine only while a majority of all voters is close to it: if two clocks differ, it is unknown which is right.
+/// Evaluates the clocks of this node and of the voters that replied. If together they are not a majority, the result is `Unknown`. Leader
+/// time is accepted only if a majority of all voters is close to it, because two differing clocks alone do not show which is right.
 fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> ClockCheckResult {
     ahead_ms.push(0);
     if ahead_ms.len() <= voters / 2 {
@@ -304,7 +316,7 @@ fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -
     let near = |a: i64, b: i64| a.saturating_sub(b).saturating_abs();
     let majority_at =
         |middle: i64| ahead_ms.iter().filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX).count() > voters / 2;
-    // If two clocks are in the middle, take the one closer to this node's.
+    // An even number of clocks has two middle values. Use the value closer to this node's clock as the median.
     let (lower, upper) = (ahead_ms[(ahead_ms.len() - 1) / 2], ahead_ms[ahead_ms.len() / 2]);
     let median = if near(lower, 0) <= near(upper, 0) { lower } else { upper };
     if !majority_at(0) {

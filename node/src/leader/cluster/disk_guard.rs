@@ -1,7 +1,8 @@
 //! The disk guard. It polls the other members for their free disk space, and for faults of their workers.
 //!
-//! New work is rejected while a voter's disk is low and no majority is known to have free space. A single full disk blocks nothing: its
-//! node stops, and the others continue. But a leader with low disk space hands over to a voter that has space.
+//! While a voter is low on disk space, the leader accepts new work only if it knows that a majority of the voters still have space. A
+//! single full disk blocks nothing: its node stops, and the others continue. But a leader with low disk space transfers leadership to a
+//! voter that has space.
 
 use crate::leader::cluster::clocks;
 use crate::leader::{LeaderTerm, Leadership};
@@ -17,9 +18,9 @@ use tokio::time::Instant;
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between attempts to hand over, because each is an election.
+/// Minimum interval between attempts to hand over leadership. It is long because each attempt causes an election.
 const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
-/// Retry delay for rejected calls: the time it takes to notice new disk space.
+/// Retry delay for rejected calls. It equals the time that the leader needs to notice that disk space was freed.
 const RETRY_AFTER_MS: u64 = 1000;
 
 /// Runs the disk guard until the term ends.
@@ -53,7 +54,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// Rejects new work while too few voters have free disk space.
 ///
 /// # Errors
-/// A temporary error, because the call may repeat an earlier one with unknown outcome; a final one would say that nothing was done.
+/// Fails with a retryable error. A permanent error would tell the client that nothing was done, but the call may be a retry of an earlier
+/// call that did take effect.
 pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejection> {
     let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
@@ -116,14 +118,14 @@ async fn poll_members(term: &LeaderTerm) -> (BTreeSet<u64>, BTreeMap<u64, Worker
 #[derive(PartialEq, Eq, Debug)]
 enum DiskCheckResult {
     Fine,
-    /// A majority has space, but this leader does not.
+    /// A majority of the voters has enough free disk space, but this leader does not.
     MakeWay,
-    /// Too few voters have space: full disks would cost the quorum.
+    /// Too few voters have enough disk space. The cluster would lose its quorum if the nearly full disks filled up.
     Refuse,
 }
 
-/// Returns the verdict from the number of voters with low disks and of those known to have space. A voter that does not answer counts as
-/// neither.
+/// Decides whether to reject work or hand over leadership. `low` counts the voters with little disk space, and `fine` counts the voters
+/// known to have enough. A voter that did not reply is in neither count.
 fn evaluate_disks(voters: usize, low: usize, fine: usize, own: bool) -> DiskCheckResult {
     match (low, fine > voters / 2) {
         (0, _) => DiskCheckResult::Fine,

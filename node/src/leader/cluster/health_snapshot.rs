@@ -1,7 +1,7 @@
 //! Collects the facts that [`crate::health`] examines.
 //!
-//! The leader's duties poll the other members anyway, so a snapshot only copies what they have left in the term, and sends no request. A
-//! node that does not lead has no term, and knows only its own condition and its tables.
+//! The leader's duties poll the other members anyway, and store the results in the `LeaderTerm`. A snapshot only copies these results and
+//! sends no request. A follower has no `LeaderTerm`, so it knows only its own condition and its tables.
 
 use crate::health::{MemberHealth, OVERDUE_MS, Snapshot};
 use crate::leader::LeaderTerm;
@@ -13,7 +13,7 @@ use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
 use std::collections::BTreeMap;
 
-/// Returns what this node knows without waiting.
+/// Builds a health snapshot from the data that this node already has, without contacting other nodes.
 pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snapshot {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
@@ -41,14 +41,14 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
     }
 }
 
-/// Whether a task has been due for too long. The scan is offloaded, because recently deleted entries can make it slow.
+/// Whether a task has been due for too long. The scan runs on another thread, because recently deleted entries can make it slow.
 pub(crate) async fn is_overdue(shared: &SharedNodeState) -> bool {
     let view = shared.replica.view();
     let (from, to) = Key::waiting_range_until(shared.clock.now().plus_millis(-OVERDUE_MS));
     offload(move || !scan_waiting_queue(&view, &from, &to, 1).or_stop().is_empty()).await.unwrap_or(true)
 }
 
-/// Returns the members as this node sees them. Before it belongs to a cluster, that is only itself.
+/// Returns the health of each member as this node sees it. If this node has not joined a cluster yet, the list contains only this node.
 pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Vec<MemberHealth> {
     let members = shared.replica.members();
     if members.is_empty() {
@@ -71,7 +71,7 @@ pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Ve
     members.into_iter().map(health).collect()
 }
 
-/// Returns the condition of this node, without its part in the cluster.
+/// Returns this node's own health. Membership fields such as `voter` and `lag_entries` hold placeholder values.
 pub(crate) fn this_node(shared: &SharedNodeState) -> MemberHealth {
     MemberHealth {
         member: Member {

@@ -1,7 +1,8 @@
-//! Cluster keys: tells the state which key the cluster has, and encrypts secrets again after a change of the key.
+//! The leader's duty for cluster keys. It records the current key's fingerprint in the replicated state, and re-encrypts secrets after a
+//! key rotation.
 //!
-//! Both also finish what an earlier leader has begun. The keys themselves are never in the log: members ask the leader for a new one, and a
-//! leader that was elected before it had the newest one asks the members.
+//! It also completes these steps if an earlier leader left them unfinished. The keys themselves are never in the log. Members fetch a new
+//! key from the leader. If a node becomes leader before it has the newest key, it fetches that key from the other members.
 
 use crate::keys::Keys;
 use crate::keys::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
@@ -19,14 +20,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How often to check the record of keys. A change of the record triggers a check at once.
+/// How often to check the replicated record of valid cluster keys. A change to that record triggers a check at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Secrets per round. Each has up to 32 KiB.
+/// Number of secrets re-encrypted per batch. A secret can be up to 32 KiB.
 const SECRETS_PER_REENCRYPTION_BATCH: usize = 50;
-/// Pause between rounds, because client calls have priority.
+/// Pause between re-encryption batches, to leave capacity for client calls.
 const DELAY_BETWEEN_REENCRYPTION_BATCHES: Duration = Duration::from_millis(20);
 
-/// Keeps the record of keys and the secrets up to date until the term ends.
+/// Records new cluster keys and re-encrypts secrets with the newest key, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut changes = term.watchers.access_changes();
     let mut sealed_for = None;
@@ -43,7 +44,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 }
             }
         }
-        // The sender lives as long as this node, so the wait cannot fail.
+        // The channel's sender lives as long as this node, so `changed` cannot fail.
         let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
     }
 }
@@ -59,7 +60,7 @@ async fn fetch_newest_key(shared: &SharedNodeState) {
     }
     let certificate = shared.keys.certificate();
     for (address, key) in shared.replica.peers() {
-        // Some members may be off, and others may lack the key, too.
+        // Try each member in turn, because a member may be down or may also lack the key.
         let Ok(keys) = enroll(&address, TrustAnchor::Node(key), &certificate, "").await else {
             continue;
         };
@@ -74,7 +75,8 @@ async fn fetch_newest_key(shared: &SharedNodeState) {
     }
 }
 
-/// Adds the newest key if it is among those of a member. Returns whether it is.
+/// Looks for the key with the fingerprint `newest` among the `keys` received from a member, and adds it to `own`. Returns whether the key
+/// was found.
 fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 16]) -> io::Result<bool> {
     let mut keys = keys.iter().filter_map(|(_, pem)| ClusterKey::from_pem(pem).ok());
     match keys.find(|key| key.fingerprint().0 == newest) {
@@ -83,11 +85,12 @@ fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 1
     }
 }
 
-/// Records the leader's cluster key if the state does not know it: the first one, or a new one after all copies were lost.
+/// Records the leader's cluster key in the replicated state if it is not there yet. This happens for a cluster's first key, and for a
+/// replacement key after all copies of the old key were lost.
 async fn record_key(term: &LeaderTerm) {
     let trust = term.key_record();
     let fingerprint = term.keys.fingerprint();
-    // A node that was off during a rotation has an invalid key until it gets the newest one.
+    // Never record an invalidated key again. A node that was down during a rotation still has such a key until it fetches the newest key.
     if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
         return;
     }
@@ -98,10 +101,10 @@ async fn record_key(term: &LeaderTerm) {
     }
 }
 
-/// Encrypts all secrets with the newest cluster key that are still encrypted with another one. Secrets whose key is lost stay as they are.
+/// Re-encrypts with the newest cluster key every secret that still uses an older key. A secret is left unchanged if its old key is lost.
 ///
 /// # Errors
-/// The leader does not have the newest key yet, or a change was not committed.
+/// Fails if the leader does not have the newest key yet, or if a change was not committed.
 pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), ProposeError> {
     let (mut from, _) = keys::Secret::all();
     loop {
@@ -118,7 +121,7 @@ pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), Pr
         };
         for reply in shared.replica.propose_internal(items).await {
             match reply {
-                // A secret that was changed or deleted meanwhile is no error.
+                // Ignore rejections, which mean that the secret was changed or deleted meanwhile.
                 Ok(_) | Err(ProposeError::Reject(_)) => {}
                 Err(e) => return Err(e),
             }
@@ -129,7 +132,8 @@ pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), Pr
     }
 }
 
-/// Returns the changes for one page of secrets, and where the next page begins. `seal_anew` returns the new value of a secret.
+/// Returns the commands that re-encrypt one page of secrets, and the start key of the next page. `seal_anew` returns a secret's
+/// re-encrypted value.
 fn reencrypt_page(
     view: &impl View,
     from: &[u8],

@@ -1,11 +1,11 @@
-//! Changes of the members that need no operator.
+//! Automatic changes to the cluster membership.
 //!
-//! - A node without data that joins with the name and address of a member replaces it. The old one cannot come back, because another node
-//!   answers at its address. That is a pod whose volume was lost.
-//! - In a [StatefulSet](crate::stateful_set), each pod gets a vote, and members beyond the last pod are removed. Members with other names
-//!   are left alone.
+//! - If a node with an empty data folder joins with a member's name and address, it replaces that member. This happens when a pod loses its
+//!   volume. The old member cannot come back, because the new node now uses its address.
+//! - In a [StatefulSet](crate::stateful_set), each pod becomes a voter, and members whose pods were scaled away are removed. Members that
+//!   are not named after a pod are left alone.
 //!
-//! A change waits while the leader does not reach a majority of the voters after it.
+//! A change is postponed until the leader can reach a majority of the new set of voters.
 
 use crate::config::ordinal;
 use crate::leader::LeaderTerm;
@@ -21,18 +21,18 @@ use tokio::time::sleep;
 /// How often to check whether the members must change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The next step towards the wanted members.
+/// The next step towards the desired membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum MembershipStep {
-    /// These vote from now on. The other voters are removed.
+    /// Makes exactly these nodes the voters, and removes all other voters.
     Voters(BTreeSet<NodeId>),
     /// Removes a learner.
     Remove(NodeId),
-    /// The leader itself is the last one to leave.
+    /// Hands over leadership, because the leader is the only member that remains to be removed.
     HandOver,
 }
 
-/// What a step depends on.
+/// The inputs for planning the next membership change.
 struct MembershipState<'a> {
     members: &'a [Member],
     leader: NodeId,
@@ -42,7 +42,7 @@ struct MembershipState<'a> {
     is_joint: bool,
 }
 
-/// Changes the members until the term ends.
+/// Makes automatic membership changes until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let (replica, mut logged) = (&term.replica, None);
     loop {
@@ -118,15 +118,17 @@ impl MembershipState<'_> {
         (may_leave && leaving.any(|member| member.node == self.leader)).then_some(MembershipStep::HandOver)
     }
 
-    /// Whether the set has the pod of a member. `None` if the member is none of its pods.
+    /// Whether the member's pod ordinal is within the StatefulSet's current size. Returns `None` if no StatefulSet is known, or if the
+    /// member is not named after one of the set's pods.
     fn has_pod_in_set(&self, member: &Member) -> Option<bool> {
         let (set, replicas) = self.set?;
         Some(ordinal(set, &member.name)? < replicas)
     }
 
-    /// Returns the member that has taken the name and address of a lost one.
+    /// If the member `old` is lost, returns the new member that has taken over its name and address.
     ///
-    /// The lost member is the one whose messages are rejected at that address. Reachability alone can be outdated for a moment.
+    /// `old` counts as lost only if the node at its address rejects messages meant for `old`. Being unreachable is not enough, because that
+    /// information can be briefly out of date.
     fn find_replacement(&self, old: &Member) -> Option<&Member> {
         let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
         let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;
@@ -135,7 +137,7 @@ impl MembershipState<'_> {
     }
 }
 
-/// Whether a member answers, and could vote without delaying the others.
+/// Whether a member is reachable and could become a voter without slowing down the cluster.
 fn is_ready_to_vote(member: &Member) -> bool {
     member.refuses.is_none() && member.reachable == Some(true) && check_can_vote(member).is_ok()
 }

@@ -1,5 +1,5 @@
-//! Raises the feature level of the cluster when all members support the next one: at an operator's word, or after a day. In that time,
-//! every member can go back to the release before.
+//! Raises the cluster's feature level once all members support a higher level. This happens after a day, or earlier if an operator requests
+//! it. Until then, every member can be rolled back to the previous release.
 
 use crate::leader::{LeaderTerm, propose_one};
 use sched_core::Timestamp;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 /// How often to check which feature level the members support.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Raises the level until the term ends.
+/// Checks regularly whether the feature level can be raised, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -32,10 +32,10 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the highest level that all members support.
+/// Returns the highest feature level that all members support.
 ///
 /// # Errors
-/// The members that have not said which one they support.
+/// Fails if any members are unreachable or have not reported their level. The error lists these members.
 pub(crate) fn highest_common_feature_level(term: &LeaderTerm) -> Result<u32, Vec<String>> {
     let (replicas, this) = (term.replicas.lock(), term.replica.node());
     let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
@@ -51,7 +51,7 @@ pub(crate) fn highest_common_feature_level(term: &LeaderTerm) -> Result<u32, Vec
 fn plan_feature_level_upgrade(meta: &SchedulerMetadata, supported: u32, now: Timestamp) -> Option<Command> {
     let planned = meta.next_level.filter(|(level, _)| *level == supported);
     let is_due = planned.is_some_and(|(_, since)| now.millis_since(since) >= UPGRADE_AFTER_MS);
-    // A new cluster has nothing that an older release would have to read.
+    // A new cluster is upgraded at once, because it has no data that an older release would have to read.
     let is_new = meta.level == 0;
     if supported > meta.level && (is_new || is_due) {
         return Some(Command::Upgrade { level: supported, now: true });

@@ -1,10 +1,11 @@
-//! Keeps calendars up to date with their sources: reads each source every day, and after a failure sooner.
+//! Keeps imported calendars up to date. Each calendar's source is fetched once a day, and sooner after a failure.
 //!
-//! The state has the time of the next attempt (`SourceStatus`), so a new leader continues where the last one was. New contents are proposed
-//! like a client's change, for the generation that was read: a change that was made meanwhile wins. A source that fails changes nothing,
-//! and raises an alarm if it keeps failing ([`crate::health`]).
+//! The time of the next fetch is stored in the replicated state (`SourceStatus`), so a new leader keeps the same timing. New contents are
+//! proposed like a client's change, and apply only if the calendar's generation is unchanged. A concurrent edit therefore wins. A failed
+//! fetch leaves the calendar unchanged, and repeated failures raise an alarm ([`crate::health`]).
 //!
-//! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout. Namespaces take turns.
+//! Sources are fetched one at a time, because no fetch is urgent. A source that hangs delays the other sources until it times out.
+//! Namespaces take turns.
 
 use crate::leader::{LeaderTerm, propose_one};
 use crate::schedules::calendar_fetch;
@@ -31,12 +32,12 @@ struct DueCalendar {
     name: String,
     calendar: Calendar,
     source: CalendarSource,
-    /// Rules that say what may be reached.
+    /// The namespace's rules, which limit the hosts that the fetch may connect to.
     rules: NamespaceRules,
     now: Timestamp,
 }
 
-/// Reads sources until the term ends.
+/// Fetches calendar sources as they become due, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut turns = Shares::default();
     loop {
@@ -64,14 +65,16 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the calendar whose source has been due for longest, in the namespace whose turn it is. There is none before a restored
-/// cluster is started: the old cluster may still live.
+/// Returns the next calendar whose source must be fetched. Namespaces take turns, and within a namespace the most overdue calendar comes
+/// first. After a restore from a backup, it returns `None` until the scheduler is started, because the original cluster may still be
+/// running.
 fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalendar>, StorageFault> {
     let meta = state::read_counters_and_flags(view)?;
     if meta.restored_from.is_some() {
         return Ok(None);
     }
-    // The time of the state, which `apply` compares with: it stands still while the clocks are not confirmed.
+    // Use the replicated state's time rather than the clock, because the state machine compares against that time. The state's time stands
+    // still while leader time is unconfirmed.
     let now = meta.now;
     let due = state::calendar_sources(view)?.into_iter().filter(|(.., status)| status.is_due(now));
     let first =
@@ -87,7 +90,7 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     Ok(Some(DueCalendar { rules: NamespaceRules::read(view, &namespace)?, namespace, name, calendar, source, now }))
 }
 
-/// Returns what to propose after an attempt.
+/// Returns the command that records the result of fetching a calendar's source.
 fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) -> Command {
     let DueCalendar { namespace, name, calendar, .. } = due;
     let problem = match found {
@@ -103,7 +106,7 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
         Ok(_) => None,
         Err(problem) => {
             tracing::warn!(namespace, name, problem, "the source of a calendar cannot be read, will retry");
-            // Truncate the message, because it can quote any amount of the source.
+            // Truncate the message, because it can contain an arbitrarily long quote from the calendar's source file.
             Some(problem.chars().take(SOURCE_PROBLEM_CHARS_MAX).collect())
         }
     };

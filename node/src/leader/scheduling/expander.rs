@@ -1,5 +1,5 @@
-//! The expander selects the workers of each ready parent run, and proposes its children ([`sched_core::run::children`]). It also forgets workers
-//! that have been absent for long.
+//! The expander handles runs that must execute on each matching worker. It selects the workers for each ready parent run, and proposes one
+//! child run per worker ([`sched_core::run::children`]). It also forgets workers that have been absent for a long time.
 
 use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Parents per round. Each can get a thousand children.
+/// Maximum number of parent runs expanded per round. It is low because a parent can get a thousand child runs.
 const PARENTS_PER_ROUND_MAX: usize = 8;
-/// Interval at which absent workers are checked for their age.
+/// Interval between checks for workers that have been absent long enough to be forgotten.
 const FORGET_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Expands ready parents until the term ends.
+/// Creates the child runs for ready parent runs, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut forget_at = Instant::now();
     loop {
@@ -34,7 +34,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let planned = offload(move || plan_expansions(&view)).await;
         let commands = planned.map(StopOnFault::or_stop).unwrap_or_default();
         if commands.is_empty() {
-            // Either outcome begins the next round.
+            // Ignore the result, because both a wake-up and a timeout start the next round.
             let _ = timeout_at(forget_at, term.expand.notified()).await;
         } else if !propose_all(&term, commands).await {
             sleep(RETRY_DELAY).await;
@@ -42,7 +42,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns whether all commands were accepted.
+/// Proposes the commands concurrently, and returns whether all of them were accepted.
 async fn propose_all(shared: &SharedNodeState, commands: Vec<Command>) -> bool {
     let results = join_all(commands.into_iter().map(|command| propose_one(shared, command))).await;
     let error = results.into_iter().find_map(Result::err);
@@ -67,7 +67,8 @@ fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {
 }
 
 fn plan_forgetting(view: &impl View, now: Timestamp) -> Result<Vec<Command>, StorageFault> {
-    // The backup may be older than the limit, and its workers have had no chance to return.
+    // After a restore, keep all absent workers until the scheduler is started. In an old backup, workers appear to have been absent for a
+    // long time, although they have had no chance to reconnect.
     if state::read_counters_and_flags(view)?.restored_from.is_some() {
         return Ok(Vec::new());
     }

@@ -1,4 +1,5 @@
-//! The janitor applies the retention rules. It deletes ended runs and tasks by age, ended tasks by number, and expired replies.
+//! The janitor applies the retention rules. It deletes ended runs and tasks that are too old, the oldest ended tasks if there are too many,
+//! and expired replies that were stored under request keys.
 //!
 //! Tasks are indexed by their next expiry, so a round reads only what has expired, however long the history is.
 
@@ -17,11 +18,13 @@ use tokio::time::{Instant, sleep};
 
 /// Pause after a round that has left nothing to delete.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause between rounds while more is left to delete, because client calls have priority.
+/// Pause between two rounds of deletion while there is more to delete. It gives priority to client calls.
 const DELAY_BETWEEN_RETENTION_BATCHES: Duration = Duration::from_millis(20);
-/// Interval at which expired replies alone are worth a log entry. Replies expire all the time.
+/// Interval between deletions of expired stored replies. Replies expire constantly, so deleting them in every round would waste log
+/// entries.
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Tasks that a round deletes while the janitor keeps up. All calls wait while a round is applied.
+/// Number of excess tasks deleted per round, unless a large backlog has built up. It is small because all calls wait while a deletion is
+/// applied.
 const TASKS_PER_SMALL_DELETION_BATCH: usize = 128;
 
 /// Applies the retention rules until the leader's term ends.
@@ -34,13 +37,13 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
         if with_replies {
             replies_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
         }
-        // `offload` has logged any panic.
+        // There is no need to log a panic here, because `offload` has already logged it.
         let Some([expired, oldest]) = planned.ok().and_then(StopOnFault::or_stop) else {
             sleep(IDLE_INTERVAL).await;
             continue;
         };
         let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
-        // Delete replies only now and then: each range deletion leaves a tombstone that slows down later reads.
+        // Delete expired stored replies only in some rounds, because each range deletion leaves a tombstone that slows down later reads.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
         match propose_one(&shared, Command::Retain { expired, oldest, requests_until }).await {
             Ok(Reply::Count { count, more }) if more || (is_full && count > 0) => {
@@ -58,7 +61,8 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     }
 }
 
-/// Returns the expired and the excess tasks of the next round, or `None` if it has nothing to do.
+/// Returns the tasks to clean up in the next round: the tasks with expired records, and the oldest ended tasks beyond the cluster's limit.
+/// Returns `None` if there is nothing to delete.
 fn plan_retention_batch(
     view: &impl View,
     now: Timestamp,
@@ -77,7 +81,7 @@ fn plan_retention_batch(
     Ok(has_work.then_some([expired, oldest]))
 }
 
-/// Returns at most `limit` of the oldest ended tasks beyond the cluster's limit.
+/// Returns the oldest ended tasks that must be deleted to stay within the setting `ended_tasks_max`. At most `limit` tasks are returned.
 fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, StorageFault> {
     let kept = Config::read(view)?.ended_tasks_max();
     let excess = state::read_counters_and_flags(view)?.ended_tasks.saturating_sub(kept);
@@ -85,7 +89,8 @@ fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
     let (mut from, to) = keys::EndedTask::until(now);
-    // Skip dequeued tasks that still have a running run, and delete newer tasks instead. There are at most as many such tasks as slots.
+    // Skip dequeued tasks that still have a running run, and delete newer tasks instead. The number of skipped tasks is bounded, because
+    // each occupies a worker slot.
     while tasks.len() < size {
         let page = view.scan(Table::Ended, &from, &to, size - tasks.len())?;
         let Some((last, _)) = page.last() else { break };

@@ -1,4 +1,5 @@
-//! Proposes an entry in each minute. So each minute with a leader has a record of its totals, also one in which nothing happened.
+//! Proposes a log entry once a minute. This ensures that every minute with a leader gets a record of its totals, even if nothing happened
+//! in it.
 
 use crate::leader::{RETRY_DELAY, propose_one};
 use crate::shared::SharedNodeState;
@@ -7,11 +8,12 @@ use sched_core::history::minute::{MINUTE_MS, start_of_minute};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Proposes once a minute until the leader's term ends.
+/// Proposes a `Beat` command once a minute, until the leader's term ends.
 pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     let mut confirmed = shared.clock.watch_confirmed();
     loop {
-        // Until a majority's clocks confirm leader time, entries have none. The sender lives as long as the clock, so the wait cannot fail.
+        // Wait until a majority of clocks agrees with leader time, because log entries carry no usable timestamp before that. The wait
+        // cannot fail, because the sender lives as long as the clock.
         let _ = confirmed.wait_for(|yes| *yes).await;
         if let Err(e) = propose_one(&shared, Command::Beat).await {
             tracing::debug!(error = %e, "minute not recorded, retrying");

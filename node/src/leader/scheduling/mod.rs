@@ -1,4 +1,4 @@
-//! The duties that take a task from the spool to its assignment, and that delete its runs in the end.
+//! The leader's scheduling duties. They move tasks out of the spool, create runs, assign the runs to workers, and eventually delete them.
 
 pub(crate) mod calendar_sync;
 pub(crate) mod dispatcher;

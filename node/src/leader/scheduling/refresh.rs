@@ -1,4 +1,4 @@
-//! Recomputes run times after a change of time zone data, or of calendars that move occurrences.
+//! Recomputes run times after a change to the time zone data, or to a calendar that shifts a task's occurrences.
 //!
 //! Each leader records its zone data version in the state. A leader with newer data checks all tasks once. A leader with older data only
 //! records its version, so that the next leader with newer data checks again.
@@ -21,16 +21,17 @@ use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, com
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Interval between checks. An update of zone data concerns clocks weeks ahead.
+/// Interval between checks for changed time zone data or calendars. A delay of seconds is harmless, because time zone updates describe
+/// clock changes that are weeks away.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Checks between reads of the system's zone data version.
+/// Number of checks after which the leader rereads the version of the system's time zone data.
 const CHECKS_PER_ZONE_DATA_REFRESH: u32 = 12;
-/// Tasks per round.
+/// Number of tasks examined per batch when run times are recomputed.
 const TASKS_PER_RECOMPUTE_BATCH: usize = ITEMS_PER_COMMAND_MAX;
-/// Pause between rounds, because client calls have priority.
+/// Pause between batches, to leave capacity for client calls.
 const DELAY_BETWEEN_RECOMPUTE_BATCHES: Duration = Duration::from_millis(20);
 
-/// Checks for changes until the term ends.
+/// Checks for changes to the time zone data and the calendars, until the leader's term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut calendars = None;
     for look in 0u32.. {
@@ -38,7 +39,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 { term.zones.refresh() } else { term.zones.version() };
         if own.version != meta.zone_data {
             if meta.zone_data.is_empty() {
-                // A new cluster, without tasks yet; or its time was set back.
+                // The recorded version is empty if the cluster's time was set back, so recompute all run times. It is also empty in a new
+                // cluster, which has no tasks yet.
                 recompute_run_times(&term, TaskSelection::All).await;
                 release_runs_delayed_by_clock_reset(&term).await;
             } else if own.version > meta.zone_data {
@@ -50,7 +52,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 tracing::info!(error = %e, term = term.number, "time zone data version not recorded, retrying");
             }
         }
-        // This also runs at the first check of a term, because the previous leader may not have finished recomputing.
+        // Recompute run times if a calendar has changed. Also do so at the first check of a term, because the previous leader may not have
+        // finished recomputing.
         if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
             recompute_run_times(&term, TaskSelection::Moving).await;
         }
@@ -61,11 +64,11 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// Which tasks to check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TaskSelection {
-    /// All of them, after the cluster's time was set back.
+    /// All tasks. This is used after the cluster's time was set back.
     All,
     /// Tasks with a time zone.
     Zoned,
-    /// Tasks whose occurrences move when a calendar closes their time.
+    /// Tasks whose occurrences are moved, rather than skipped, if a calendar excludes their time.
     Moving,
 }
 
@@ -91,7 +94,7 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
                 Ok(()) => {
                     tracing::info!(task = %id, name, from = ?status.next, to = ?next, "next run time moved")
                 }
-                // The task has changed, and its run time with it.
+                // No retry is needed. The task was changed meanwhile, and that change also set its run time.
                 Err(e) => tracing::info!(task = %id, error = %e, term = term.number, "next run time not moved"),
             }
         }
@@ -101,7 +104,7 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
     }
 }
 
-/// Ends the delays that began before the clock was set back, and would therefore last too long.
+/// Makes delayed runs ready if their delay began before the clock was set back. Otherwise these runs would wait too long.
 async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
@@ -121,7 +124,8 @@ async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     }
 }
 
-/// Finds delayed runs whose last attempt ended in the future; returns where to go on, if there is more.
+/// Finds delayed runs whose last attempt has an end time in the future, because the clock was set back. Reads one page, and also returns
+/// the start key of the next page, if any.
 fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), StorageFault> {
     let now = state::read_counters_and_flags(view)?.now;
     let keys = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_RECOMPUTE_BATCH)?;
@@ -136,7 +140,7 @@ fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunI
     Ok((runs, next_page_key(&keys)))
 }
 
-/// Returns the key behind a full page.
+/// Returns the start key of the next page, or `None` if this page is not full and is therefore the last.
 fn next_page_key(keys: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
     let last = keys.last().filter(|_| keys.len() == TASKS_PER_RECOMPUTE_BATCH)?;
     Some([last.0.as_slice(), &[0]].concat())
@@ -185,7 +189,8 @@ fn recompute_page(
             continue;
         }
         if is_one_shot {
-            // A delay counts from the time of the submission, which was too late.
+            // If the task's creation time is now in the future, its delay was counted from a clock that was ahead. Restart the delay from
+            // now.
             if let (Schedule::In { delay_ms }, NextRun::At(_)) = (&task.spec.schedule, status.next)
                 && task.created_at > now
             {

@@ -1,6 +1,8 @@
-//! The releaser pairs runs with the occurrences that they need, and proposes their release ([`sched_core::dependencies::needs`]).
+//! The releaser matches each waiting run with the upstream occurrences that it depends on (its needs), and proposes `Release` for the run
+//! ([`sched_core::dependencies::needs`]).
 //!
-//! It does not poll. Each effect names a range of the index of unmet needs, and a new leader reads all of it once.
+//! The releaser does not poll. Instead, the effects of applied commands tell it which ranges to read in the index of unmet needs. A new
+//! leader reads the whole index once.
 
 use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
 use crate::schedules::calendars::CalendarCache;
@@ -18,11 +20,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Ranges per round, and entries of each. A run costs some hundred searches, and its release copies up to 64 KiB.
+/// Limits on the index ranges read per round, and on the entries read per range. They are low because matching one run with its upstream
+/// occurrences can take a few hundred schedule searches, and releasing the run copies up to 64 KiB.
 const RANGES_PER_ROUND_MAX: usize = 16;
 const ENTRIES_PER_RANGE_MAX: usize = 32;
 
-/// Wakes the releaser for ranges of the index.
+/// Wakes the releaser, and tells it which ranges to read in the index of unmet dependencies.
 #[derive(Default)]
 pub(crate) struct ReleaserWaker {
     notify: Notify,
@@ -30,7 +33,8 @@ pub(crate) struct ReleaserWaker {
 }
 
 impl ReleaserWaker {
-    /// Makes the releaser read the runs that need an occurrence, any occurrence of a task, or anything.
+    /// Makes the releaser check the runs that wait for the occurrence `at` of the upstream `task`. If `at` is `None`, any occurrence of
+    /// that task matches. If `task` is `None`, all waiting runs are checked.
     pub(crate) fn request_scan(&self, task: Option<TaskId>, at: Option<Timestamp>) {
         self.add_ranges(vec![Key::needs_range(task, at)]);
     }
@@ -41,13 +45,14 @@ impl ReleaserWaker {
     }
 }
 
-/// Releases runs until the term ends.
+/// Releases runs that wait for upstream tasks, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let wake = &term.releaser;
     wake.request_scan(None, None);
     loop {
         wake.notify.notified().await;
-        // Take these before the view: a later wake-up is handled in the next pass.
+        // Take the ranges before opening a view of the tables, so that the view includes their changes. Ranges that are added later are
+        // handled in the next pass.
         let taken = std::mem::take(&mut *wake.ranges.lock());
         for ranges in Vec::from_iter(taken).chunks(RANGES_PER_ROUND_MAX) {
             let (view, zones, wanted) = (term.replica.view(), term.zones.clone(), ranges.to_vec());
@@ -66,7 +71,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the commands for the first entries of each range, and the ranges that are left.
+/// Plans the `Release` commands for the first page of each index range. Also returns the unread remainder of each range.
 fn plan_round(
     view: &impl View,
     zones: &dyn Zones,

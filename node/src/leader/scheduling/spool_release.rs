@@ -1,4 +1,5 @@
-//! Releases the spool: moves operations accepted during a shutdown to the waiting queue, oldest first, with new run times.
+//! Empties the spool, which holds the operations that were accepted while the scheduler was shut down. Operations are released oldest
+//! first, and their tasks enter the waiting queue with newly computed run times.
 
 use super::ticker::retry_search_later;
 use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
@@ -15,15 +16,15 @@ use sched_core::task::{NextRun, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
 use std::sync::Arc;
 
-/// Operations per step. Each may need a search for the next run time.
+/// Maximum number of spooled operations released per step. Each operation may need a search for its task's next run time.
 const OPERATIONS_PER_STEP: u64 = 128;
 
 /// Releases the spool whenever it is not empty, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut confirmed = term.clock.watch_confirmed();
     loop {
-        // Wait for a confirmed clock: a run time computed from a wrong clock would stay wrong under the next leader. The clock outlives
-        // this duty, so the wait cannot fail.
+        // Wait until a majority of the voters' clocks agree with the leader's time. A run time computed from a wrong clock would stay wrong
+        // under the next leader. The wait cannot fail, because the clock outlives this loop.
         let _ = confirmed.wait_for(|yes| *yes).await;
         let (view, zones, now) = (term.replica.view(), term.zones.clone(), term.clock.now());
         let items =
@@ -64,7 +65,7 @@ fn plan_spool_release(
     Ok(items)
 }
 
-/// Returns a task's generation, and its run time.
+/// Returns a task's generation and its recomputed next run time.
 fn compute_run_time(
     view: &impl View,
     zones: &SystemZones,

@@ -1,4 +1,5 @@
-//! Leases. A heartbeat counts once a quorum has confirmed that this node still leads, and so does the silence of a worker.
+//! Worker leases. A heartbeat extends a lease, and a long silence makes it expire. Before the leader extends or expires a lease, it asks a
+//! quorum to confirm its leadership.
 
 use super::registry::DueSessionExpiry;
 use crate::leader::{LeaderTerm, RETRY_DELAY, propose_until_complete};
@@ -11,16 +12,19 @@ use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often to check the leases. While a worker is silent, each check also confirms the quorum.
+/// How often to check for expired leases. If a worker has missed a heartbeat, each check also asks a quorum to confirm this node's
+/// leadership.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sessions that are expired at once, so that a whole rack shares a few log entries.
+/// Maximum number of sessions that the leader expires concurrently. Concurrent expiries can share a log entry, so the failure of a whole
+/// rack of workers takes only a few entries.
 const CONCURRENT_EXPIRIES_MAX: usize = 256;
 
-/// Shortest time between two confirmations, so that the heartbeats of many workers share one. An urgent one does not wait.
+/// Minimum time between two quorum checks for heartbeats, so that one check covers many workers. An urgent heartbeat skips this wait.
 const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Confirms heartbeats. One quorum check, started after their receipt, serves all workers, so a deposed leader cannot extend a lease.
+/// Confirms worker heartbeats in batches, with one quorum check per batch. The check starts after the heartbeats were received, so a
+/// deposed leader cannot extend a lease.
 pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
     loop {
         term.registry.beat.notified().await;
@@ -28,17 +32,18 @@ pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
         if beats.is_empty() {
             continue;
         }
-        // Confirm only the leadership: a worker is not to blame for tables that lag behind.
+        // Confirm leadership without waiting for the tables to catch up, so that a worker does not lose its lease because the leader
+        // applies entries slowly.
         match term.replica.confirm_leadership().await {
             Ok(()) => term.registry.confirm_heartbeats(beats),
-            // Unconfirmed heartbeats are not acknowledged. The workers send new ones.
+            // Leadership was not confirmed, so do not acknowledge these heartbeats. The workers will send new heartbeats.
             Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
         }
         let _ = tokio::time::timeout(CONFIRM_INTERVAL_MIN, term.registry.urgent_beat.notified()).await;
     }
 }
 
-/// Takes back the runs of silent workers as their leases expire.
+/// Expires the leases of workers that have stopped sending heartbeats, and takes back their runs.
 pub(crate) async fn expire_sessions(term: Arc<LeaderTerm>) {
     let registry = &term.registry;
     loop {
@@ -64,7 +69,8 @@ async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
         opened_at_position: expiry.opened_at_position,
         silent_ms: u64::try_from(expiry.silence.as_millis()).unwrap_or(u64::MAX),
     };
-    // Any other rejection means that the session was opened again.
+    // `NoSession` means that the session is already gone, which counts as expired. Any other rejection means that the worker has reopened
+    // the session.
     let has_expired = matches!(
         propose_until_complete(term, command).await,
         Ok(()) | Err(ProposeError::Reject(Rejection::NoSession { .. }))
@@ -76,7 +82,8 @@ async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
         None => term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
         Some(stays) => match stays.silence {
             Some(silence) => term.registry.schedule_next_expiry(session, stays.opened_at_position, silence),
-            // The session was opened again. Restart its lease here, in case the new connection broke before it could do so.
+            // The worker has reopened the session. Restart the lease here too, because the new connection may have broken before it could
+            // do so.
             None => term.registry.restart_lease(session, stays.opened_at_position),
         },
     }

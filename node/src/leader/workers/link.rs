@@ -1,4 +1,4 @@
-//! The leader's side of a worker connection: sends messages, and receives output that was asked for.
+//! The leader's side of a worker connection. It sends messages to the worker, and receives the run output that it has requested.
 
 use crate::shared::shares::{Pool, QuotaKey};
 use parking_lot::Mutex;
@@ -11,14 +11,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// Queued messages per worker. A worker that reads too slowly is disconnected and gets everything again later.
+/// Maximum number of queued messages per worker. A worker that reads too slowly is disconnected, and gets the missed messages after it
+/// reconnects.
 const LINK_MESSAGES_MAX: usize = 4096;
-/// Pending output requests per worker.
+/// Maximum number of pending output requests per worker.
 const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
-/// Requests of one namespace that may wait at a worker for new output. A worker handles 64 requests at once, and all shares together are
-/// fewer.
+/// Maximum number of requests per namespace that may wait at a worker for new output. The value keeps the total for all namespaces below
+/// the 64 requests that a worker handles concurrently.
 const WAITING_OUTPUT_REQUESTS_SHARE: usize = 24;
-/// A request beyond that share waits this long at the leader, instead of waiting at the worker.
+/// How long the leader delays a request for new output that may not wait at the worker. This happens if the request's namespace already has
+/// `WAITING_OUTPUT_REQUESTS_SHARE` requests waiting there.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A worker connection.
@@ -81,7 +83,7 @@ impl Link {
         self.gone.cancelled().await;
     }
 
-    /// Requests a chunk of output. Sets the number of the request.
+    /// Asks the worker for a chunk of output and waits for the reply. This function assigns the request's id.
     pub(crate) async fn request_output(
         &self,
         namespace: &str,
@@ -113,7 +115,7 @@ impl Link {
     /// Delivers a chunk of output to its requester.
     pub(crate) fn deliver_output(&self, chunk: OutputChunk) {
         if let Some(waiting) = self.outputs.lock().remove(&chunk.request) {
-            // The requester may be gone.
+            // Ignore a send error, because the requester may have stopped waiting.
             let _ = waiting.send(chunk);
         }
     }

@@ -1,4 +1,5 @@
-//! Worker reports. The dispatcher proposes them, through the internal queue that clients cannot fill. They are answered after commit.
+//! Reports from workers. The dispatcher proposes them through the proposer's internal queue, so client load cannot crowd them out. A worker
+//! gets its reply after the report is committed.
 
 use super::link::Link;
 use crate::shared::SharedNodeState;
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Maximum number of queued reports. Further ones are dropped; workers repeat each report until it is answered.
+/// Maximum number of queued reports. Further reports are dropped, which is safe because a worker resends each report until it gets a reply.
 const QUEUE_MAX: usize = 64 * 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -32,14 +33,14 @@ impl ReportKind {
     }
 }
 
-/// A report, and the connection for its reply.
+/// A worker's report, and the connection on which to send the reply.
 pub(crate) struct Report {
     pub(crate) kind: ReportKind,
     pub(crate) session: SessionId,
     pub(crate) link: Arc<Link>,
     pub(crate) run: RunId,
     pub(crate) token: AttemptToken,
-    /// Report as it is proposed.
+    /// The command that is proposed to record this report.
     pub(crate) item: CommandWithOrigin,
 }
 
@@ -49,7 +50,7 @@ type ReportId = (ReportKind, SessionId, RunId, AttemptToken);
 /// Queue of reports from all connections.
 pub(crate) struct Queue {
     tx: mpsc::Sender<Report>,
-    /// Unanswered reports. Repeats of them are dropped.
+    /// Ids of the reports that await a reply. If a worker resends such a report, the duplicate is dropped.
     open: Mutex<HashSet<ReportId>>,
 }
 
@@ -60,7 +61,7 @@ pub(crate) fn new_queue() -> (Queue, mpsc::Receiver<Report>) {
 }
 
 impl Queue {
-    /// Queues a report without blocking, because a heartbeat may follow it.
+    /// Queues a report. This never blocks, because blocking would delay a heartbeat that follows on the same stream.
     pub(crate) fn push(&self, report: Report) {
         let id = (report.kind, report.session, report.run, report.token);
         if self.open.lock().insert(id) && self.tx.try_send(report).is_err() {
@@ -69,7 +70,7 @@ impl Queue {
     }
 }
 
-/// Answers proposed reports, with one message to each worker. Returns those that must be proposed again.
+/// Replies to the proposed reports, sending one message per worker. Returns the reports that must be proposed again.
 pub(crate) fn answer_all(
     shared: &SharedNodeState,
     queue: &Queue,
@@ -84,7 +85,7 @@ pub(crate) fn answer_all(
             continue;
         }
         queue.open.lock().remove(&(report.kind, report.session, report.run, report.token));
-        // If another node leads, the worker finds that node and reports there.
+        // Send no reply if this node is no longer the leader. The worker resends the report to the new leader.
         if !matches!(result, Err(ProposeError::NotLeader { .. } | ProposeError::Stopped)) {
             answer_report(shared, &report, result, &mut answers);
         }
@@ -95,7 +96,7 @@ pub(crate) fn answer_all(
     again
 }
 
-/// Repeating a proposal is safe, because `apply` checks the report's token.
+/// Whether a report should be proposed again after this error. Repeating it is safe, because `apply` checks the report's attempt token.
 fn is_retryable(e: &ProposeError) -> bool {
     matches!(
         e,
@@ -116,7 +117,8 @@ fn answer_report(
     let (_, message) = answers.entry(report.session).or_insert_with(|| (report.link.clone(), ToWorker::default()));
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
-            // The rest of the batch no longer matters to this worker.
+            // Close the connection at once. The worker's journal was rejected, so the worker no longer needs the other replies in this
+            // batch.
             report.link.send_and_close(restored_journal_refusal(shared, &reject.to_string()));
         }
         (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
@@ -135,9 +137,10 @@ fn answer_report(
                 tracing::info!(%run, attempt = %token, "stale report");
             }
         }
-        // The session has ended, or its token is no longer valid. The worker notices, opens a new session and reports there.
+        // The session has ended, or the worker's access token is no longer valid. Send no reply, because the worker will open a new session
+        // and resend the report.
         (_, Err(ProposeError::Reject(Rejection::NoSession { .. } | Rejection::Unauthenticated { .. }))) => {}
-        // Answer it as recorded, or the worker would repeat it forever.
+        // Tell the worker that the rejected report was recorded. Otherwise the worker would resend it forever.
         (_, Err(e)) => {
             shared.counters.reports_refused.add(1);
             tracing::error!(%run, attempt = %token, session = %report.session, error = %e, "report refused");
@@ -146,7 +149,7 @@ fn answer_report(
     }
 }
 
-/// Returns the last message to a worker with a restored or copied journal.
+/// Builds the message that disconnects a worker whose journal was restored or copied, and tells it to start a new journal.
 pub(crate) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
     shared.counters.journals_refused.add(1);
     tracing::error!(error = %reason, "worker journal refused");

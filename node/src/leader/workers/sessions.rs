@@ -1,7 +1,7 @@
 //! The leader's side of worker streams. A Hello opens a session; then reports come in and runs go out.
 //!
-//! All that a worker asks for is proposed under its token. `apply` decides which names, queues and labels the token allows, and a revoked
-//! token has no effect. The stream ends with it.
+//! Every request from a worker is proposed under the worker's access token. `apply` decides which names, queues and labels the token
+//! allows. If the token is revoked, `apply` rejects its commands and the stream is closed.
 
 use super::link::Link;
 use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message, refusal_message};
@@ -39,9 +39,9 @@ use tonic::{Status, Streaming};
 
 /// A connection that sends no Hello within this time is closed.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection without messages for this long is dead. The lease of its session has expired by then.
+/// A connection counts as dead if no message arrives for this long. By then, its session's lease has expired.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
-/// Retry delay for workers refused for a temporary reason, in milliseconds.
+/// Delay before a worker retries after the leader has rejected it for a temporary reason, in milliseconds.
 const RETRY_AFTER_MS: u32 = 500;
 
 /// Serves the stream of a worker in the background, and returns the messages for that worker.
@@ -51,7 +51,8 @@ pub(crate) fn serve_stream(
     inbound: Streaming<FromWorker>,
 ) -> ReceiverStream<Result<ToWorker, Status>> {
     let (link, rx) = Link::new();
-    // The task ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with the task.
+    // This task ends when the worker's stream ends, the link is closed, or the worker is silent for too long. The returned stream then ends
+    // too.
     tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
     ReceiverStream::new(rx)
 }
@@ -89,7 +90,7 @@ async fn serve_worker_connection(
             () = link.wait_closed() => break,
             refusal = &mut revoked => {
                 tracing::warn!(%session, worker = connected.worker, reason = refusal.message(), "worker lost its access");
-                // A node's own worker returns with the new cluster key.
+                // Allow a retry, because after a key rotation a node's built-in worker can reconnect with the new cluster key.
                 link.send_and_close(refusal_message(refusal.message(), RETRY_AFTER_MS));
                 break;
             }
@@ -112,17 +113,17 @@ async fn serve_worker_connection(
     tracing::info!(%session, worker = connected.worker, term = term.number, "worker disconnected");
 }
 
-/// An opening of a session, by a stream or by polls.
+/// A streaming or polling worker's connection to its open session.
 pub(crate) struct WorkerConnection {
     caller: Caller,
     pub(crate) session: SessionId,
-    /// Log position of its opening.
+    /// Log position at which this connection opened the session.
     pub(crate) opened_at_position: AttemptToken,
     worker: String,
     pub(crate) link: Arc<Link>,
 }
 
-/// Returns a worker's command as it is proposed.
+/// Wraps a worker's command with the worker's principal and address, ready to be proposed.
 fn worker_proposal_item(caller: &Caller, command: Command) -> CommandWithOrigin {
     CommandWithOrigin {
         principal: caller.principal,
@@ -131,7 +132,7 @@ fn worker_proposal_item(caller: &Caller, command: Command) -> CommandWithOrigin 
     }
 }
 
-/// Returns the last message of a stream whose session was not opened.
+/// Builds the redirect or rejection that ends a stream if its session could not be opened.
 fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
     match failure.kind() {
         FailureKind::NotLeader => redirect_message(failure.leader),
@@ -142,7 +143,8 @@ fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
     }
 }
 
-/// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
+/// Returns an error if the worker belongs to another cluster. Its journal may contain attempt tokens that this cluster also issues, and the
+/// worker would never start the new attempts, because it starts each token only once.
 fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<Failure> {
     let own = shared.cluster_id();
     if hello.cluster.is_empty() || hello.cluster == own {
@@ -158,8 +160,9 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     Some(convert::failure(FailureKind::WrongState, reason))
 }
 
-/// Whether the token of the session `holder` would also allow the new session. A token with fewer rights must not block a worker's name by
-/// taking it first.
+/// Whether the access token of the existing session `holder` would be allowed to open a session with this name, these labels and these
+/// queues. Only then may `holder` keep another worker from using the name. This stops a less privileged token from locking out a worker by
+/// taking its name first.
 fn could_holder_open(
     view: &impl View,
     holder: SessionId,
@@ -191,7 +194,8 @@ pub(crate) async fn open_session(
     if let Some(refusal) = refuse_other_cluster(term, &hello) {
         return Err(refusal);
     }
-    // The removed node stops as soon as it learns of its removal. Its worker may still finish and report what it runs.
+    // Accept the worker of a removed node only if it still has attempts to finish and report. The node itself stops as soon as it learns of
+    // its removal.
     let is_removed = hello.node.is_some_and(|node| term.replica.is_removed(NodeId(node)));
     if is_removed && hello.held.is_empty() {
         let reason = "its node was removed from the cluster";
@@ -230,7 +234,7 @@ pub(crate) async fn open_session(
         }
         Err(e) => return Err(status::to_failure(&e)),
     };
-    // `apply` has decided its name and its namespaces.
+    // Read the session back from the tables, because `apply` decides the worker's final name and namespaces.
     let Some(Session { worker, namespaces, .. }) = state::session(&term.replica.view(), id).or_stop() else {
         return Err(convert::failure(FailureKind::OutcomeUnknown, "the session has ended; open it again"));
     };
@@ -252,7 +256,8 @@ pub(crate) async fn open_session(
     if !term.registry.attach_link(id, opened, link, || term.replica.view()).or_stop() {
         return Err(convert::not_leader(term.remote_leader_address().as_deref()));
     }
-    // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
+    // Send the runs that were assigned before the connection was registered. Later assignments are sent as they are committed, so a run may
+    // be sent twice.
     let view = term.replica.view();
     let known: HashSet<(RunId, AttemptToken)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
     let held = assigned_runs_message(term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
@@ -261,8 +266,8 @@ pub(crate) async fn open_session(
     Ok(WorkerConnection { caller: caller.clone(), session: id, opened_at_position, worker, link: link.clone() })
 }
 
-/// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name
-/// continue.
+/// Builds the first message of a session. It lists which of the worker's attempts are already recorded and which must be killed. Attempts
+/// that are not listed keep running.
 fn welcome_message(
     term: &LeaderTerm,
     id: SessionId,
@@ -287,7 +292,7 @@ fn welcome_message(
 }
 
 impl WorkerConnection {
-    /// Handles one batch, in the order that the protocol defines.
+    /// Handles one message from the worker, processing its parts in the order that the protocol defines.
     pub(crate) async fn handle_message(&self, term: &LeaderTerm, message: FromWorker) {
         let position = match journal_position_from_wire(message.journal_position.as_ref()) {
             Ok(position) => position,
@@ -382,8 +387,8 @@ impl WorkerConnection {
         term.registry.record_progress(self.session, run, token, progress);
     }
 
-    /// Closes the session of a worker that has left. Runs that were assigned while it said goodbye start elsewhere without waiting for a
-    /// lease. Those that it has `kept` wait for its return.
+    /// Closes the session of a worker that has left. Runs that were assigned to it while it was leaving are reassigned without waiting for
+    /// the lease to expire. The attempts in `kept` wait for the worker to return.
     async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
         let (session, opened_at_position) = (self.session, self.opened_at_position);
         let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
@@ -393,7 +398,7 @@ impl WorkerConnection {
             match propose_item(shared, close.clone()).await {
                 Ok(Reply::Count { more: true, .. }) => {}
                 Ok(_) => return self.link.send_and_close(refusal_message("closed", 1)),
-                // The worker has returned, or the lease will expire instead.
+                // No retry is needed. Either the worker has reopened the session, or the session will end when its lease expires.
                 Err(e) => return tracing::info!(%session, error = %e, "session not closed"),
             }
         }

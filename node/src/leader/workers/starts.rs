@@ -1,7 +1,9 @@
-//! What a worker gets to start an attempt: the run, the rules of its namespace, and the secrets that its action names.
+//! Builds the message that tells a worker to start an attempt. It contains the run, its namespace's rules, and the secrets that its action
+//! uses.
 //!
-//! The rules may be newer than the task, so they are checked again. An attempt that they forbid ends without a start, and the reason names
-//! the rule. Secrets are decrypted only here, for the worker that has the attempt.
+//! The rules are checked again here, because they may have changed since the task was accepted. If a rule forbids the attempt, the attempt
+//! fails without being started, and its reason names the rule. Its secrets are decrypted here, for the worker that the attempt is assigned
+//! to.
 
 use super::reports::{Report, ReportKind};
 use crate::keys::secrets::{self as sealed, SecretId};
@@ -34,8 +36,8 @@ pub(crate) struct AssignedAttempt {
 }
 
 impl AssignedAttempt {
-    /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer current, or must not start. Then its end is
-    /// reported.
+    /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer current or must not start. An attempt that
+    /// must not start is also reported as ended.
     pub(crate) fn build_start_message(self, term: &LeaderTerm, view: &impl View) -> Result<Option<Run>, StorageFault> {
         let Self { run: id, token, session } = self;
         let run =
@@ -54,7 +56,7 @@ impl AssignedAttempt {
         let require = status.map(|status| status.policy.run.placement.require);
         if run.queue != task.spec.action.queue || require.is_some_and(|new| new != run.policy.placement.require) {
             let reason = "its task has got another queue, kind of action or required label".to_owned();
-            // A snoozed run moves to the new place. A child stays with its worker.
+            // Snooze the run, so that it is reassigned under the new requirements. A child run is bound to its worker, so it fails instead.
             let verdict = match run.parent() {
                 None => Verdict::Snooze { delay_ms: 1, reason },
                 Some(_) => Verdict::Failure { reason },
@@ -73,7 +75,7 @@ impl AssignedAttempt {
         let delivery =
             if attempt.at_most_once { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce };
         let parent = run.parent().map(|parent| state::read_run(view, parent)).transpose()?.flatten();
-        // A child has neither parameters nor inputs of its own.
+        // A child run has no parameters or inputs of its own, so take them from its parent.
         let whole = parent.as_ref().unwrap_or(&run);
         let inputs = whole.inputs.iter().map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
         let (action, params) = match fill_in_params(&mut task.spec, &whole.params) {
@@ -92,7 +94,7 @@ impl AssignedAttempt {
             scheduled_at_ms: run.occurrence_time().as_millis(),
             attempt_number: run.attempts_count,
             action: action.into(),
-            // The policies at the time of the assignment: the task may have changed since.
+            // Use the policy values that were stored with the attempt, because the task may have changed since the assignment.
             time_limit_ms: attempt.time_limit_ms,
             params,
             inputs: inputs.collect(),
@@ -111,7 +113,8 @@ impl AssignedAttempt {
         }))
     }
 
-    /// Reports the end of an attempt that must not start. If its worker is not connected, this is repeated when it is back.
+    /// Reports an attempt as ended without sending it to the worker. If the worker is not connected, this does nothing, and the attempt is
+    /// checked again when the worker reconnects.
     fn end_without_start(self, term: &LeaderTerm, verdict: Verdict) {
         let Self { run, token, session } = self;
         let Some(link) = term.registry.session_link(session) else {
@@ -145,7 +148,8 @@ impl AssignedAttempt {
     }
 }
 
-/// Takes the encoded action of a task, with the values of a run in it. A parameter that is newer than the run has its default.
+/// Returns the task's encoded action with the run's parameter values filled in, and the list of these values. A parameter that was added
+/// after the run was created gets its default value.
 fn fill_in_params(task: &mut TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
     if task.params.is_empty() {
         return Ok((std::mem::take(&mut task.action.bytes), trigger_params(values)));
@@ -157,7 +161,7 @@ fn fill_in_params(task: &mut TaskSpec, values: &[(String, String)]) -> Result<(V
 /// Values of secrets, by name.
 type SecretValues = HashMap<String, Bytes>;
 
-/// Checks an action against the rules of its namespace, and decrypts its secrets. The inner error says why it must not start.
+/// Checks an action against the rules of its namespace, and decrypts its secrets. The inner error says why the attempt must not start.
 fn check_rules_and_load_secrets(
     shared: &SharedNodeState,
     view: &impl View,
@@ -166,7 +170,7 @@ fn check_rules_and_load_secrets(
     action: &[u8],
 ) -> Result<Result<SecretValues, String>, StorageFault> {
     let Ok(action) = Action::decode(action) else {
-        // The action is from a newer release. The worker that understands it checks the rules.
+        // This node cannot decode the action, because it comes from a newer release. Leave the rule check to the worker that can decode it.
         return Ok(Ok(SecretValues::new()));
     };
     if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity)) {
@@ -198,7 +202,7 @@ pub(crate) fn decrypt_secret(
     let key = sealed::key_for_epoch(&shared.keys, &state::read_cluster_key_record(view)?, secret.value.epoch);
     let opened = key.and_then(|key| sealed::decrypt(&key, place, &secret.value));
     Ok(match opened {
-        // The plaintext is zeroed when the message is dropped.
+        // `from_owner` keeps the zeroizing buffer, so the plaintext is erased when the returned bytes are dropped.
         Some(value) => Ok(Bytes::from_owner(value)),
         None => Err("cannot be decrypted: the cluster has lost the key for it; set it again".to_owned()),
     })
@@ -222,9 +226,10 @@ pub(crate) fn find_secret(
     })
 }
 
-/// Whether the action may get a secret that is only for some hosts.
+/// Whether the action may use the secret. A secret that is restricted to certain hosts may be used only in HTTP requests to these hosts.
 pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
-    // A proxy in front of the allowed host would pass the request on to the site that such a header names.
+    // Do not allow headers that override the host. A proxy in front of the allowed host could follow such a header and forward the secret
+    // to another site.
     let is_host = |name: &String| {
         ["host", "x-forwarded-host", "forwarded"].contains(&name.to_ascii_lowercase().replace('_', "-").as_str())
     };

@@ -5,7 +5,7 @@ use crate::v1;
 use sched_core::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::history::outcomes::Span;
 
-/// Occurrences with the same outcome.
+/// Converts a series of occurrences that had the same outcome.
 pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {
     v1::OutcomeSpan {
         first_unix_ms: span.first.as_millis(),
@@ -57,7 +57,7 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
     }
 }
 
-/// Missed occurrences.
+/// Converts a range of missed occurrences to its wire form.
 pub fn missed_range(range: &MissedRange) -> v1::LedgerMissed {
     v1::LedgerMissed {
         first_unix_ms: range.first.as_millis(),

@@ -1,4 +1,4 @@
-//! Replies to commands that were carried out.
+//! Converts the replies of successful commands to protobuf messages.
 
 use super::{next_run, run_id, task_state};
 use crate::v1;
@@ -6,7 +6,7 @@ use sched_core::command::Reply;
 use sched_core::config::{Config, setting_keys};
 use sched_core::{RunId, Timestamp};
 
-/// The reply to a command on a task; `None` for any other kind of reply.
+/// Converts the reply to a task command to its protobuf message. Returns `None` for any other kind of reply.
 pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
     match reply {
         Reply::Task { id, name, state, next, dependents, .. } => Some(v1::TaskReply {

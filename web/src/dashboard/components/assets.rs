@@ -1,4 +1,4 @@
-//! Style, script and icon, and how responses are sent.
+//! Serves the dashboard's stylesheet, script and icon. Also compresses responses and adds security headers.
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -15,14 +15,14 @@ const ICON: &str = include_str!("../icon.svg");
 
 /// Content type of pages.
 pub(crate) const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
-/// Shorter responses are not compressed.
+/// Minimum size at which a response is compressed.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
 /// Content security policy: pages load from, and post forms to, only this server.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// Returns the version in links to assets, so that browsers load a new one after an update.
+/// Returns a hash of the assets. Asset URLs include it, so that browsers fetch the new files after an update.
 pub(crate) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let all = [STYLE, SCRIPT, ICON].concat();
@@ -31,7 +31,7 @@ pub(crate) fn version() -> &'static str {
     &VERSION
 }
 
-/// Sends style, script or icon.
+/// Serves the stylesheet, the script or the icon, depending on the request path.
 pub(crate) async fn get(request: Request) -> Response {
     let (kind, text) = match request.uri().path().rsplit('/').next() {
         Some("style.css") => ("text/css; charset=utf-8", STYLE),
@@ -43,7 +43,7 @@ pub(crate) async fn get(request: Request) -> Response {
     (kept, respond(StatusCode::OK, request.headers(), kind, text.to_owned())).into_response()
 }
 
-/// Returns a response, compressed if the browser can read that.
+/// Builds a response. Compresses the body if it is large enough and the browser accepts gzip.
 pub(crate) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static str, text: String) -> Response {
     let accepted = request.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     let is_accepted = accepted.is_some_and(|accepted| accepted.contains("gzip"));

@@ -1,4 +1,4 @@
-//! Calls to the node that several pages share.
+//! Helpers for calling the node, shared by several pages.
 
 use super::items::task_ref_by_id;
 use super::request::PageRequest;
@@ -33,7 +33,7 @@ pub(crate) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
 }
 
 impl PageRequest {
-    /// Returns the task with an id or a name, and its ledger.
+    /// Fetches a task by id or name. The reply includes the task's ledger, which records events such as missed starts.
     pub(crate) async fn fetch_task(&self, task: &str) -> Result<v1::GetTaskReply, Problem> {
         let task = Some(to_wire::task_ref(&TaskRef::parse(task, self.query.get("namespace"))));
         self.read_local(v1::GetTaskRequest { task }).await

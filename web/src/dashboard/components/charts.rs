@@ -4,16 +4,16 @@ use super::format::{ViewerClock, escape, format_count, format_duration, format_n
 use sched_proto::v1::{self, Mark};
 use std::fmt::Write as _;
 
-/// Width of the drawings, which are stretched to the page.
+/// Width of a chart in SVG units. The browser stretches the chart to fit the page.
 const WIDTH: i64 = 1000;
-/// Height of bars.
+/// Maximum height of a bar, in SVG units.
 const HEIGHT: u64 = 60;
 /// Maximum number of labels below a chart. More would not fit on a phone.
 const LABELS_MAX: i64 = 12;
 /// Possible intervals between the labels of a time axis, in minutes.
 const LABEL_STEP_MINUTES: [i64; 10] = [5, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
 
-/// A path under construction. Coordinates are whole numbers, which is exact enough and short.
+/// Builder for SVG path data. Coordinates are whole numbers, which are precise enough and keep the markup short.
 #[derive(Default)]
 struct Path(String);
 
@@ -24,7 +24,7 @@ impl Path {
         let _ = write!(self.0, "M{x} {y}h{width}v{height}h-{width}z");
     }
 
-    /// Returns the element, or nothing for an empty path.
+    /// Returns the SVG `<path>` element, or an empty string if the path is empty.
     fn to_svg(&self, class: &str) -> String {
         match self.0.as_str() {
             "" => String::new(),
@@ -33,12 +33,12 @@ impl Path {
     }
 }
 
-/// Draws the outcomes of the newest occurrences of a task ([`Mark`]), given newest first.
+/// Draws one small bar for each recent outcome ([`Mark`]) of a task. `marks` must be sorted newest first.
 pub(crate) fn draw_history_strip(marks: &[i32]) -> String {
     if marks.is_empty() {
         return "<span class=\"muted\">not yet</span>".to_owned();
     }
-    // Outcome, class, word, and the top and height of its bars.
+    // Each tuple holds an outcome, its CSS class, its label, and the y position and height of its bars.
     let kinds = [
         (Mark::Finished, "ok", "finished", 3, 12),
         (Mark::Failed, "no", "failed", 0, 18),
@@ -46,7 +46,7 @@ pub(crate) fn draw_history_strip(marks: &[i32]) -> String {
         (Mark::Skipped, "skip-mark", "skipped", 8, 2),
         (Mark::Cancelled, "open", "cancelled", 4, 10),
     ];
-    // The strip is aligned to the right, so the newest outcome is in the same place for each task.
+    // Align the marks to the right, so that the newest outcome is in the same place for each task.
     let first = 16_usize.saturating_sub(marks.len()) as i64;
     let mut drawn = String::new();
     let mut words = Vec::new();
@@ -78,7 +78,7 @@ impl Range {
         self.to.saturating_sub(self.from).max(1)
     }
 
-    /// Returns where an instant is drawn. Those outside the range are at its edges.
+    /// Returns the x coordinate for a time. A time outside the range is clamped to the nearest edge.
     fn x_position(self, at: i64) -> i64 {
         let after = i128::from(at.min(self.to).max(self.from)) - i128::from(self.from);
         i64::try_from(after * i128::from(WIDTH) / i128::from(self.length())).unwrap_or(0)
@@ -100,16 +100,17 @@ pub(crate) const DAY_MS: i64 = 86_400_000;
 /// Maximum number of bars in a chart.
 const BARS_MAX: u64 = 96;
 
-/// Draws a bar chart of past starts and failures, and of expected starts. Minutes without a leader are bars of full height.
+/// Draws a bar chart of past starts and failures, and of expected starts. Minutes without a leader are drawn as full-height bars.
 pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &ViewerClock) -> String {
     let minutes = (range.length() / MINUTE_MS).unsigned_abs().max(1);
     let per_step = minutes.div_ceil(BARS_MAX);
     let steps = minutes.div_ceil(per_step);
     let mut bars = vec![BarTotals::default(); usize::try_from(steps).unwrap_or(1)];
     let step_ms = MINUTE_MS * per_step.cast_signed();
-    // An instant outside the range gets an index that has no bar.
+    // Maps a time to the index of its bar. A time outside the range gets an out-of-bounds index, so it is ignored.
     let place = |at: i64| usize::try_from((at - range.from).div_euclid(step_ms)).unwrap_or(usize::MAX);
-    // A minute without a record had no leader. Such gaps count only after the first record, because nothing is known before it.
+    // If a minute has no statistics record, the cluster had no leader in that minute. Such gaps count only after the first record, because
+    // nothing is known about earlier minutes.
     let mut next = None;
     let add_gaps = |bars: &mut [BarTotals], from: Option<i64>, to: i64| {
         for missing in (from.unwrap_or(to)..to).step_by(MINUTE_MS as usize) {
@@ -216,18 +217,19 @@ fn draw_value_axis(top: u64, format: fn(u64) -> String) -> String {
     [(0, format(top)), (50, format(top / 2)), (100, "0".to_owned())].map(line).concat()
 }
 
-/// Says what a chart shows, and what each class of marks means.
+/// Draws a chart's legend: the caption `subject`, followed by a label for each kind of mark.
 fn draw_legend<'a>(subject: &str, kinds: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let keys: String = kinds.map(|(class, word)| format!("<span class=\"{class}\">{word}</span>")).collect();
     format!("<figcaption class=\"legend\">{subject}{keys}</figcaption>")
 }
 
-/// Draws runs that are too many to tell apart as fine stripes, so that they do not look like one long run.
+/// Draws a finely striped band for a period that has too many runs to show individually. The stripes keep it from looking like one long
+/// run.
 fn draw_dense_band(class: &str, (x, width): (i64, i64)) -> String {
     format!("<path class=\"dense {class}\" d=\"M{x} 13h{width}\"/>")
 }
 
-/// Draws the times below a chart. Each links to the timeline of its part of the range.
+/// Draws the time labels below a chart. Each label links to the timeline page for the period up to the next label.
 pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock) -> String {
     let minutes = range.length() / MINUTE_MS;
     let step = LABEL_STEP_MINUTES.into_iter().find(|step| minutes / step <= LABELS_MAX);
@@ -242,7 +244,7 @@ pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock) -> String {
         let format = if step < 1440 * MINUTE_MS && !is_midnight { "%H:%M" } else { "%-d %b" };
         let text = clock.to_zoned(at).map_or_else(String::new, |at| at.strftime(format).to_string());
         at = end;
-        // A label at the right edge would be cut off.
+        // Omit a label that is close to the right edge, because it would be cut off.
         if x > WIDTH - 40 {
             break;
         }
@@ -314,13 +316,13 @@ pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64)
     )
 }
 
-/// An occurrence of one task.
+/// One occurrence of a task, shown as a bar in the duration chart.
 #[derive(Clone, Debug)]
 pub(crate) struct Occurrence {
-    /// CSS class of its bar.
+    /// CSS class of the occurrence's bar.
     pub(crate) class: &'static str,
     pub(crate) due: i64,
-    /// How long it took.
+    /// Duration of the run, in milliseconds.
     pub(crate) ms: u64,
     pub(crate) link: String,
     pub(crate) title: String,
@@ -331,7 +333,8 @@ const DURATION_SLOTS_MIN: usize = 10;
 /// Maximum number of date labels below the chart of durations.
 const DURATION_DATES_MAX: usize = 6;
 
-/// Draws the durations of one task's occurrences, given oldest first. Returns nothing if there are none.
+/// Draws a bar chart that shows how long each occurrence of a task took. `all` must be sorted oldest first. Returns an empty string if
+/// `all` is empty.
 pub(crate) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String {
     let Some(half) = all.iter().map(|one| one.ms.div_ceil(2)).max() else {
         return String::new();

@@ -55,7 +55,7 @@ impl Fields {
         query.finish()
     }
 
-    /// Writes a link to a path with these fields as its query.
+    /// Returns a URL that consists of `path` and these fields as its query string.
     pub(crate) fn to_url(&self, path: &str) -> String {
         match self.to_query() {
             query if query.is_empty() => path.to_owned(),

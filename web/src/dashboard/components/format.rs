@@ -1,4 +1,4 @@
-//! Times, lengths of time and numbers, as people read them.
+//! Human-readable formatting for times, durations and numbers.
 
 use askama::Template;
 use askama::filters::HtmlSafe;
@@ -11,7 +11,7 @@ const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Markup in which all untrusted text is escaped. Templates insert it as it is, and escape every `String`.
+/// HTML in which all untrusted text is already escaped. Templates insert this type verbatim, whereas they escape a plain `String`.
 #[derive(Template, Clone, Default, Debug)]
 #[template(source = "{{ self.0 }}", ext = "txt")]
 pub(crate) struct Html(pub(crate) String);
@@ -24,7 +24,7 @@ impl Html {
     }
 }
 
-/// The viewer's clock.
+/// The current time, and the time zone of the person who views the page.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewerClock {
     pub(crate) zone: TimeZone,
@@ -35,7 +35,7 @@ pub(crate) struct ViewerClock {
 }
 
 impl ViewerClock {
-    /// Returns an instant in the viewer's zone, or `None` outside the years that the calendar has.
+    /// Converts an instant to the viewer's time zone. Returns `None` if the year is outside the supported range.
     pub(crate) fn to_zoned(&self, unix_ms: i64) -> Option<Zoned> {
         let at = Timestamp::from_millisecond(unix_ms).ok()?;
         Some(at.to_zoned(self.zone.clone()))
@@ -45,7 +45,7 @@ impl ViewerClock {
         self.to_zoned(unix_ms).map_or_else(|| "?".to_owned(), |at| at.strftime(format).to_string())
     }
 
-    /// Returns a time in few characters: the date only if it is not today's.
+    /// Formats a time compactly. Omits the date if the time is today.
     pub(crate) fn format_short(&self, unix_ms: i64) -> String {
         let [date, today] = [unix_ms, self.now].map(|at| self.to_zoned(at).map(|at| at.date()));
         let format = if date == today {
@@ -63,12 +63,12 @@ impl ViewerClock {
         self.format_with(unix_ms, "%Y-%m-%d %H:%M")
     }
 
-    /// Returns a time as HTML, in few characters.
+    /// Formats a time compactly, as an HTML `<time>` element.
     pub(crate) fn short_html(&self, unix_ms: i64) -> Html {
         self.time_element(unix_ms, &self.format_short(unix_ms))
     }
 
-    /// Writes a range of time, or a single instant.
+    /// Formats a time range as HTML. If `first` equals `last`, it shows only that time.
     pub(crate) fn range_html(&self, first: i64, last: i64) -> Html {
         if first == last {
             return self.short_html(last);
@@ -81,13 +81,13 @@ impl ViewerClock {
         self.time_element(unix_ms, &self.format_with(unix_ms, "%Y-%m-%d %H:%M:%S"))
     }
 
-    /// Returns a future start as HTML, with its weekday, and with its seconds unless they are 0.
+    /// Formats a future start time as HTML, including the weekday. The seconds are omitted if they are 0.
     pub(crate) fn start_html(&self, unix_ms: i64) -> Html {
         let seconds = if unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS { "" } else { ":%S" };
         self.time_element(unix_ms, &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")))
     }
 
-    /// Returns as HTML how far a time is from now.
+    /// Formats a time relative to now, such as `5 min ago`, as HTML.
     pub(crate) fn relative_html(&self, unix_ms: i64) -> Html {
         let ms = unix_ms.abs_diff(self.now).max(SECOND_MS);
         let away = format_duration(ms - ms % if ms < MINUTE_MS { SECOND_MS } else { MINUTE_MS });
@@ -95,7 +95,8 @@ impl ViewerClock {
         self.time_element(unix_ms, &text)
     }
 
-    /// Puts the instants within a text into the viewer's zone. The cluster writes them as RFC 3339 in UTC, with or without milliseconds.
+    /// Converts all timestamps in `text` to the viewer's time zone. The cluster writes timestamps as RFC 3339 in UTC, with or without
+    /// milliseconds.
     pub(crate) fn localize_instants(&self, text: &str) -> String {
         rewrite_instants(text, |at| self.format_with(at.as_millis(), "%Y-%m-%d %H:%M:%S"))
     }
@@ -126,7 +127,7 @@ pub(crate) fn format_duration(ms: u64) -> String {
     }
 }
 
-/// Returns a number with separated thousands.
+/// Formats a number with commas as thousands separators.
 pub(crate) fn format_number(number: u64) -> String {
     match number {
         0..1000 => number.to_string(),
@@ -148,7 +149,7 @@ pub(crate) fn name_first(names: &[String], shown: usize) -> String {
     }
 }
 
-/// Escapes a text for HTML, also for values of attributes in double quotes.
+/// Escapes a string for use in HTML text or in a double-quoted attribute value.
 pub(crate) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -164,7 +165,7 @@ pub(crate) fn escape(text: &str) -> String {
     escaped
 }
 
-/// Returns a link as HTML. Both texts are escaped.
+/// Returns an HTML link. Escapes both the URL and the link text.
 pub(crate) fn link(to: &str, text: &str) -> String {
     format!("<a href=\"{}\">{}</a>", escape(to), escape(text))
 }
@@ -185,7 +186,7 @@ pub(crate) fn state_badge(text: &str, kind: &str) -> String {
     format!("<span class=\"state {kind}\">{}</span>", escape(text))
 }
 
-/// Replaces CR LF, which browsers send, and a lone CR with LF.
+/// Converts line endings to LF. This covers both CR LF, which browsers send, and a lone CR.
 pub(crate) fn normalize_line_ends(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
 }

@@ -6,7 +6,7 @@ use sched_proto::v1::Failure;
 
 #[derive(Default, Debug)]
 pub(crate) enum InputKind {
-    /// One line; the choices are suggestions.
+    /// A single-line text field. Any `choices` are offered as suggestions.
     #[default]
     Line,
     Lines,
@@ -32,7 +32,8 @@ pub(crate) struct Input {
 impl HtmlSafe for Input {}
 
 impl Input {
-    /// Shows an error at this field. The field's path in the task document is dropped from the message, or replaced by the label.
+    /// Sets the error that is shown next to this field. If the message begins with the field's path in the task document, that path is
+    /// removed or replaced by the field's label.
     pub(crate) fn set_error(&mut self, failure: &Failure) {
         self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
             Some(problem) if problem.starts_with("is ") || problem.starts_with("needs ") => {

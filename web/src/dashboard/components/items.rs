@@ -15,9 +15,9 @@ use sched_proto::show::{State, decode_task_spec, format_run_id};
 use sched_proto::v1::next_run::Next;
 use sched_proto::v1::{self, RunState, TaskState};
 
-/// Class of states that need attention.
+/// CSS class for states that need attention.
 const ATTENTION_CLASS: &str = "failed";
-/// Class of states in which nothing happens.
+/// CSS class for states in which a task or run is inactive.
 const INACTIVE_CLASS: &str = "off";
 
 /// Returns a reference to a task by its id.
@@ -30,7 +30,7 @@ pub(crate) fn task_name_of_run(run: &v1::Run) -> String {
     display_name(run.task_name.as_deref(), run.job_title.as_deref(), TaskId(run.id.unwrap_or_default().task))
 }
 
-/// Returns the namespace of a task, unless it is the default one.
+/// Returns the task's namespace, or an empty string if the namespace is `default`.
 pub(crate) fn non_default_namespace(task: &v1::Task) -> String {
     let namespace = task.spec.as_ref().map(|spec| spec.namespace.as_str());
     namespace.filter(|name| *name != "default").unwrap_or_default().to_owned()
@@ -43,7 +43,7 @@ pub(crate) fn task_name(task: &v1::Task) -> String {
     display_name(name, title.as_deref(), TaskId(task.id))
 }
 
-/// The state of a task as people see it. Those that need attention come first.
+/// The state of a task as the dashboard shows it. States that need attention sort first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Condition {
     Failing,
@@ -51,7 +51,7 @@ pub(crate) enum Condition {
     Running,
     Paused,
     Ok,
-    /// It has not run yet.
+    /// The task has not run yet.
     New,
     Failed,
     Finished,
@@ -88,7 +88,7 @@ impl Condition {
     }
 }
 
-/// Returns when a task starts next, skipping times that a calendar has closed.
+/// Returns the task's next start time, skipping times that a calendar blocks.
 pub(crate) fn next_start(task: &v1::Task) -> Option<i64> {
     match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
         Some(Next::AtUnixMs(at)) if task.closed_by.is_none() => Some(*at),
@@ -96,12 +96,12 @@ pub(crate) fn next_start(task: &v1::Task) -> Option<i64> {
     }
 }
 
-/// Returns when a run of a task last finished or failed.
+/// Returns the most recent time at which one of the task's runs finished or failed.
 pub(crate) fn last_end(task: &v1::Task) -> Option<i64> {
     task.finished_at_unix_ms.max(task.failed_at_unix_ms)
 }
 
-/// Returns a schedule in words. It names its zone unless that is the viewer's.
+/// Describes a task's schedule in words. Mentions the schedule's time zone only if it differs from the viewer's zone.
 pub(crate) fn describe_schedule_of(request: &PageRequest, spec: &TaskSpec) -> String {
     match &spec.schedule {
         Schedule::Now => "once".to_owned(),
@@ -116,7 +116,7 @@ pub(crate) fn describe_schedule_of(request: &PageRequest, spec: &TaskSpec) -> St
     }
 }
 
-/// Returns the last line of a run's output, unless the reason has it.
+/// Returns the last line of a run's output, or an empty string if `run.reason` already contains that line.
 pub(crate) fn last_line_beside_reason(run: &v1::Run) -> String {
     let line = strip_escape_sequences(&run.last_line);
     if run.reason.contains(&line) { String::new() } else { line }
@@ -163,7 +163,7 @@ impl TaskRow {
     }
 }
 
-/// A run, or a line of the ledger, in a table.
+/// A table row that shows a run, or an entry in a task's ledger, such as missed starts.
 #[derive(Default)]
 pub(crate) struct RunRow {
     pub(crate) id: String,
@@ -179,12 +179,12 @@ pub(crate) struct RunRow {
     /// Last line of the output.
     pub(crate) line: String,
     pub(crate) has_action: bool,
-    /// Action of the button.
+    /// The action that the row's button submits, such as `retry 42:3`.
     pub(crate) action: String,
     pub(crate) label: &'static str,
 }
 
-/// Returns the label of a run's state, worded like the tabs of the list of runs.
+/// Returns the label for a run's state. The wording matches the tabs on the runs page.
 pub(crate) fn run_state_label(state: RunState) -> String {
     match state {
         RunState::Pending => "WAITING".to_owned(),
@@ -193,7 +193,7 @@ pub(crate) fn run_state_label(state: RunState) -> String {
     }
 }
 
-/// Returns the class of a run's state.
+/// Returns the CSS class for a run's state.
 pub(crate) fn run_state_class(state: RunState) -> &'static str {
     match state {
         RunState::Failed | RunState::Lost => ATTENTION_CLASS,
@@ -209,7 +209,7 @@ pub(crate) fn run_duration_ms(request: &PageRequest, run: &v1::Run) -> Option<u6
     run.ran_ms.or_else(|| Some(request.clock.now.abs_diff(run.started_at_unix_ms?)))
 }
 
-/// Returns how late a run was, unless it was on time.
+/// Formats how late a run started. Returns an empty string if the run was on time.
 pub(crate) fn format_lateness(run: &v1::Run) -> String {
     let late = run.late_ms.and_then(|ms| u64::try_from(ms).ok());
     late.map(format_duration).unwrap_or_default()

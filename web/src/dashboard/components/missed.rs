@@ -1,4 +1,5 @@
-//! Starts that fell into pauses. A pause is deliberate, so they are shown beside the problems, and send no alert.
+//! Finds the scheduled starts that tasks missed while they were paused. The dashboard shows them next to the problems. They cause no alert,
+//! because a pause is deliberate.
 
 use super::charts::DAY_MS;
 use super::items::task_ref_by_id;
@@ -18,7 +19,8 @@ pub(crate) struct MissedStarts {
     pub(crate) is_paused: bool,
 }
 
-/// Returns the starts that fell into pauses in the last day and were not made up for: first from the ledgers, then from ongoing pauses.
+/// Returns the scheduled starts that tasks missed in the last day because they were paused, except for starts that were backfilled. Starts
+/// recorded in the tasks' ledgers come first, then starts from ongoing pauses.
 pub(crate) async fn find_missed_starts(request: &PageRequest) -> Result<Vec<MissedStarts>, Problem> {
     let (listed, paused) =
         tokio::try_join!(fetch_tasks(request, TaskOrder::Missed), fetch_tasks(request, TaskOrder::Paused))?;
@@ -41,7 +43,7 @@ async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::
     Ok(request.read_local(call).await?.tasks)
 }
 
-/// Returns the newest line about missed starts in the ledger of a task, if a pause is their reason.
+/// Finds the newest entry about missed starts in a task's ledger. Returns the entry only if a pause caused the missed starts.
 async fn newest_missed_in_ledger(request: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
     let call = v1::GetTaskRequest { task: task_ref_by_id(task.id) };
     let ledger = request.read_local(call).await?.ledger;
@@ -70,7 +72,7 @@ async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<b
     if !runs.iter().all(is_in_vain) {
         return Ok(true);
     }
-    // The run may have been deleted already. Its outcome is kept longer, so check that too.
+    // The run may have been deleted already. Outcomes are kept longer than runs, so check the stored outcome too.
     let call =
         v1::ListOutcomesRequest { task: task_ref_by_id(missed.task.id), before_unix_ms: Some(last.saturating_add(1)) };
     let newest = request.read_local(call).await?.spans.pop();

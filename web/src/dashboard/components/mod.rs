@@ -1,4 +1,5 @@
-//! What pages are built from: the request and its session, calls, filters, table rows, charts and forms. No component uses a page.
+//! Building blocks for the dashboard's pages: the request and its session, calls to the node, filters, table rows, charts and forms.
+//! Components never depend on pages.
 
 pub(super) mod assets;
 pub(super) mod calls;

@@ -1,4 +1,5 @@
-//! The output of runs: windows of it and search results in pages, new lines while a run is in progress, and the whole file as text.
+//! Shows the output of runs. It renders excerpts and search results for pages, streams new lines while a run is in progress, and serves the
+//! whole output as text.
 
 use super::fields::Fields;
 use super::format::{ViewerClock, format_count};
@@ -18,13 +19,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Maximum bytes of output on one page. Longer lines are cut, so that browsers stay fast.
+/// Maximum number of bytes of a run's output that one page shows. A line that exceeds this size is truncated, so that browsers stay fast.
 const EXCERPT_BYTES: u64 = 32 * 1024;
 /// Maximum number of lines on one page, because each line adds a link element.
 const EXCERPT_LINES: usize = 500;
-/// Bytes shown before a linked line. They hold fewer than [`EXCERPT_LINES`] lines, so the linked line always fits on the page.
+/// If a link points to a line of output, the page also shows this many bytes before that line. The value is less than [`EXCERPT_LINES`], so
+/// the linked line fits on the page even if every byte is a line break.
 const CONTEXT_BYTES: u64 = 400;
-/// How long a page waits for the worker that has the output. A search then shows what it has found.
+/// How long a page waits for the worker that has the output. After this timeout, a search shows the matches found so far.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes that a search result shows on each side of the match in a long line.
 const MATCH_CONTEXT_BYTES: usize = 300;
@@ -37,7 +39,7 @@ pub(crate) enum Window {
     From(u64),
     Before(u64),
     Around(u64),
-    /// The lines after an offset that contain a search string, which is stored in ASCII lower case.
+    /// The lines that contain a search string. The fields are the offset at which the search starts, and the string in ASCII lower case.
     Search(u64, String),
 }
 
@@ -65,15 +67,16 @@ impl Window {
 pub(crate) struct OutputExcerpt {
     pub(crate) window: Window,
     pub(crate) lines: VecDeque<Line>,
-    /// Where reading continues.
+    /// Byte offset at which the next read continues.
     pub(crate) end_offset: u64,
-    /// More output follows it.
+    /// Whether more output follows this excerpt.
     pub(crate) has_more: bool,
     /// Only the end of the output is available; the rest is deleted or unreachable.
     pub(crate) is_tail: bool,
-    /// Size of `lines`.
+    /// Total size of `lines`, in bytes.
     bytes: u64,
-    /// For a search: the end of a line that continues in the next chunk.
+    /// During a search, the last bytes of a line that continues in the next chunk. They are kept so that a match across two chunks is
+    /// found.
     unfinished: Option<Line>,
 }
 
@@ -112,7 +115,7 @@ impl OutputExcerpt {
         html
     }
 
-    /// Adds the lines that belong to the window. Sets `has_more` at the first one after it.
+    /// Adds the chunk's lines that fall into the requested window. Stops and sets `has_more` at the first line that does not fit.
     fn append_chunk(&mut self, chunk: &LogsChunk) {
         self.is_tail |= chunk.tail_only;
         for mut line in split_lines(chunk) {
@@ -125,7 +128,8 @@ impl OutputExcerpt {
             let is_search = matches!(self.window, Window::Search(..));
             self.has_more = room == 0 || (!is_search && line.text.len() as u64 > room);
             if self.has_more {
-                // A line is cut only if it fills most of a page, or if the next page has its rest.
+                // If a line does not fit, leave it for the next page. Truncate it instead if at least half of this page is still free. Also
+                // truncate it if the user is paging backwards, because the following page already shows the rest of the line.
                 if room == 0 || (room < EXCERPT_BYTES / 2 && !matches!(self.window, Window::Before(_))) {
                     return;
                 }
@@ -145,7 +149,8 @@ impl OutputExcerpt {
         }
     }
 
-    /// In a search, returns only a matching line, shortened around the match. Otherwise returns every line.
+    /// During a search, returns `line` shortened around the match, or `None` if it does not match. Outside a search, returns `line`
+    /// unchanged.
     fn keep_if_wanted(&mut self, mut line: Line) -> Option<Line> {
         let Window::Search(_, wanted) = &self.window else {
             return Some(line);
@@ -167,7 +172,7 @@ impl OutputExcerpt {
         Some(line)
     }
 
-    /// Drops the first line of a window that begins at an arbitrary byte, because that line may be incomplete.
+    /// Drops the first line if the excerpt begins at an arbitrary byte of the output, because that line may be incomplete.
     fn trim(&mut self) {
         let is_arbitrary = !matches!(self.window, Window::From(_) | Window::Search(..));
         let is_rest = |line: &Line| {
@@ -180,7 +185,7 @@ impl OutputExcerpt {
     }
 }
 
-/// Reads the name of a run.
+/// Parses a run id, such as `42:3`.
 pub(crate) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
     let run: Result<RunId, _> = text.parse();
     let unknown =
@@ -188,7 +193,7 @@ pub(crate) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
     run.map(to_wire::run_id).map_err(unknown)
 }
 
-/// Reads a part of the output. Returns `None` if the worker that has it does not answer soon.
+/// Reads a part of a run's output. Returns `None` if the worker that stores the output does not reply in time.
 pub(crate) async fn fetch_output_excerpt(
     request: &PageRequest,
     run: v1::RunId,
@@ -224,7 +229,7 @@ pub(crate) async fn fetch_output_excerpt(
     has_answered.then_some(excerpt)
 }
 
-/// Sends output: the whole file as text, or with `lines` the new lines, as HTML for the script.
+/// Serves a run's output as plain text. If the query has the parameter `lines`, it instead streams new lines as HTML for the page's script.
 pub(crate) async fn serve_run_output(
     State(ui): State<DashboardState>,
     Path(run): Path<String>,
@@ -250,7 +255,7 @@ pub(crate) async fn serve_run_output(
     Ok(([(header::CONTENT_TYPE, kind)], [("x-accel-buffering", "no")], download, body).into_response())
 }
 
-/// Turns a chunk into a line of JSON: `[where the output continues, HTML]`.
+/// Encodes a chunk of output as one line of JSON: `[offset of the next byte, HTML]`.
 fn to_json_line(chunk: &LogsChunk, painter: &mut AnsiRenderer, clock: &ViewerClock) -> String {
     let mut html = String::new();
     split_lines(chunk).for_each(|line| painter.render(&line, clock, &mut html));

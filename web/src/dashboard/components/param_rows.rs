@@ -1,4 +1,5 @@
-//! Declarations of parameters as rows of the task form. As in [`task_form`](super::task_form), only changed fields are written.
+//! Converts between a task's parameter declarations and rows in the task form. As in [`task_form`](super::task_form), only fields that the
+//! user changed are written back.
 
 use super::fields::Fields;
 use super::input::Input;
@@ -7,7 +8,8 @@ use sched_core::limits::TRIGGER_PARAMS_MAX;
 use sched_document::{Document, name};
 use serde_json::{Map, Value};
 
-/// The fields of a row after the name: key in a declaration, label and placeholder.
+/// The fields that follow the name in a parameter's row. Each tuple holds the key in the parameter declaration, the label and the
+/// placeholder.
 const PARTS: [(&str, &str, &str); 3] =
     [("default", "Default", "None: required"), ("choices", "Choices", "Any, or: eu, us"), ("help", "Help", "")];
 
@@ -19,7 +21,7 @@ fn declarations(document: &Document) -> Map<String, Value> {
     serde_json::from_str(document.text(name::PARAMS).unwrap_or_default()).unwrap_or_default()
 }
 
-/// Formats a part of a declaration as a browser would submit it from a single-line field.
+/// Formats one attribute of a parameter declaration, such as its default, as a browser would submit it from a single-line field.
 fn format_part(part: &Value) -> String {
     match part {
         Value::Array(choices) => choices.iter().map(format_part).collect::<Vec<_>>().join(", "),
@@ -27,7 +29,7 @@ fn format_part(part: &Value) -> String {
     }
 }
 
-/// Adds one row of fields to a form for each parameter that the document declares.
+/// For each parameter that the task document declares, adds one row of fields to `form`.
 pub(crate) fn read(document: &Document, mut form: Fields) -> Fields {
     for (row, (name, declared)) in (1..=TRIGGER_PARAMS_MAX).zip(declarations(document)) {
         form = form.with(&field_name(row, "name"), &name);
@@ -38,10 +40,10 @@ pub(crate) fn read(document: &Document, mut form: Fields) -> Fields {
     form
 }
 
-/// Writes the rows into the document from which they were [`read`]. A row without a name is removed.
+/// Writes the form's parameter rows back into the document from which they were [`read`]. If a row has no name, its parameter is removed.
 ///
 /// # Errors
-/// Two rows have the same name.
+/// Fails if two rows have the same name.
 pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Rejection> {
     if form.get_all(&field_name(1, "name")).next().is_none() {
         return Ok(());
@@ -81,7 +83,7 @@ pub(crate) fn field_at(form: &Fields, place: &str) -> Option<String> {
     Some(field_name(row, part))
 }
 
-/// Returns the fields of all rows, and of an empty one.
+/// Returns the input fields for all parameter rows, plus an empty row for adding a parameter.
 pub(crate) fn build_inputs(form: &Fields) -> Vec<Input> {
     let used = (1..=TRIGGER_PARAMS_MAX).rfind(|row| !form.get(&field_name(*row, "name")).is_empty());
     let inputs = (1..=TRIGGER_PARAMS_MAX.min(used.unwrap_or(0) + 1)).flat_map(|row| {

@@ -1,7 +1,7 @@
-//! Rendered pages of the last second, so that many viewers of a page cost as much as one.
+//! Caches rendered pages for one second, so that a page is rendered only once for many viewers.
 //!
-//! If a page cannot be rendered because of overload, rendering is not tried again for each viewer. All viewers get the last good page, with
-//! its age.
+//! If a page cannot be rendered because of overload, rendering is not retried for each viewer. Instead, all viewers get the last
+//! successfully rendered page, with a note about its age.
 
 use super::format::{Html, format_duration};
 use crate::problem::Problem;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 const CACHED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of cached pages.
 const PAGES_MAX: usize = 256;
-/// Number of old pages to keep. They are sent only while the node is too busy for new ones.
+/// Cache size at which outdated pages are evicted. An outdated page is served only while the node is too busy to render it again.
 const OLD_PAGES_MAX: usize = 32;
 
 type RenderResult = Result<Arc<PageContent>, Problem>;
@@ -31,7 +31,7 @@ pub(crate) struct PageCache {
     kept: Mutex<HashMap<String, Arc<Entry>>>,
     /// How long the newest page took to render.
     took: Mutex<Duration>,
-    /// A page was rendered without the confirmation of a quorum.
+    /// Whether a page was rendered from data that no quorum had confirmed as current.
     has_doubt: AtomicBool,
 }
 
@@ -40,12 +40,12 @@ struct Entry {
     /// Value of the change counter when rendering began.
     change: u64,
     page: OnceCell<RenderResult>,
-    /// The last good page before this one, and when it was begun.
+    /// The previous successfully rendered version of this page, and the time at which its rendering began.
     last: Option<(Instant, Arc<PageContent>)>,
 }
 
 impl Entry {
-    /// Returns the newest good page.
+    /// Returns the newest successfully rendered version of the page.
     fn newest_good_page(&self) -> Option<(Instant, Arc<PageContent>)> {
         match self.page.get() {
             Some(Ok(content)) if content.retry_after_s.is_none() => Some((self.began, content.clone())),
@@ -53,7 +53,7 @@ impl Entry {
         }
     }
 
-    /// Returns the last good page again, with its age, or else the problem.
+    /// Returns the last successfully rendered page, with a warning about its age. If there is no such page, returns `problem`.
     fn fall_back_to_stale_page(&self, problem: Problem) -> RenderResult {
         let Some((began, content)) = &self.last else {
             return Err(problem);
@@ -68,7 +68,8 @@ impl Entry {
 }
 
 impl PageCache {
-    /// Returns a page that contains all changes up to `change`, and renders it unless another caller has done so or is doing it.
+    /// Returns a page that was rendered when the change counter was at `change` or higher. Renders the page only if no other caller has
+    /// rendered it or is rendering it.
     pub(crate) async fn get_or_render(
         &self,
         key: String,
@@ -108,12 +109,12 @@ impl PageCache {
         entry
     }
 
-    /// Returns how long the newest page took.
+    /// Returns how long the most recent page took to render.
     pub(crate) fn last_render_time(&self) -> Duration {
         *self.took.lock()
     }
 
-    /// Records that a page was rendered without the confirmation of a quorum.
+    /// Records that a page was rendered from data that no quorum had confirmed as current.
     pub(crate) fn record_unconfirmed_render(&self) {
         self.has_doubt.store(true, Ordering::Relaxed);
     }
@@ -124,7 +125,7 @@ impl PageCache {
     }
 }
 
-/// The rendered content of a page, without the layout and form keys, which differ between viewers.
+/// The rendered content of a page, without the layout and the forms' CSRF tokens, which differ between viewers.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct PageContent {
     pub(crate) status: StatusCode,
@@ -132,7 +133,7 @@ pub(crate) struct PageContent {
     pub(crate) html: Html,
     /// Warning about the whole page.
     pub(crate) warning: String,
-    /// When to ask again, if the page could not be rendered now.
+    /// Seconds after which the browser should retry. Set if the page could not be rendered now.
     pub(crate) retry_after_s: Option<u64>,
 }
 
@@ -140,7 +141,7 @@ impl PageContent {
     /// Renders the content of a page.
     ///
     /// # Errors
-    /// The template fails, which never happens.
+    /// Fails if the template cannot be rendered, which should never happen.
     pub(crate) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
         Ok(Self { title: title.to_owned(), html: Html(render_template(template)?), ..Self::default() })
     }

@@ -24,17 +24,17 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 
-/// Largest form: a task document with its files.
+/// Maximum size of a submitted form. It is large enough for a task document with its files.
 const FORM_BYTES_MAX: usize = 1024 * 1024;
-/// How long a page waits for a quorum. After that, it shows what this node knows.
+/// How long a page waits for a quorum to confirm that this node's data is current. After this timeout, the page shows possibly stale data.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
-/// Cookie with the viewer's time zone. The script sets it, too.
+/// Name of the cookie that stores the viewer's time zone. `app.js` sets this cookie too.
 pub(crate) const ZONE_COOKIE: &str = "sched-zone";
 /// Cookie with the message that the next page shows.
 const MESSAGE_COOKIE: &str = "sched-message";
-/// Folder of all pages.
+/// URL path prefix of all dashboard pages.
 const UI_PATH_PREFIX: &str = "/ui/";
-/// Placeholder in templates for the hidden fields of a form. Escaped texts cannot contain it.
+/// Placeholder in templates for the hidden fields of a form. User input cannot contain it, because templates escape `<`.
 const FORM_FIELDS_PLACEHOLDER: &str = "<!--form-->";
 
 /// A request to the dashboard.
@@ -44,13 +44,14 @@ pub(crate) struct PageRequest {
     pub(crate) access: Access,
     pub(crate) query: Fields,
     pub(crate) clock: ViewerClock,
-    /// Relative path from the page to the folder of all pages: empty, or `../`.
+    /// Relative path from this page to `/ui/`: an empty string or `../`.
     pub(crate) up: String,
     /// Whether a quorum has confirmed that this node's tables are current. If not, the page may be stale.
     pub(crate) is_confirmed: bool,
-    /// The path under which the browser sees this node.
+    /// URL path prefix under which the browser reaches this node. It is `/`, unless a reverse proxy adds a prefix.
     root: String,
-    /// The browser has logged in. Otherwise it is behind `schedcli ui`.
+    /// Whether the request was authenticated by a session cookie. If not, it came through the `schedcli ui` proxy, which adds its own
+    /// token.
     is_session: bool,
 }
 
@@ -61,7 +62,8 @@ pub(crate) async fn read_form(body: Body) -> Result<Fields, Problem> {
     Ok(Fields::parse(&bytes))
 }
 
-/// The pages in the navigation: name, and the strokes of its icon on a grid of 16 by 16. The path is the name in lower case.
+/// The pages in the navigation bar. Each entry holds the page's name and the SVG path data for its 16 by 16 icon. The page's URL path is
+/// its name in lower case.
 const TABS: [(&str, &str); 8] = [
     ("Now", "M1 8h3l2.5-6 3 12L12 8h3"),
     ("Tasks", "M2 3.5h12V14H2zM2 7h12M5 1.5v3M11 1.5v3"),
@@ -80,17 +82,17 @@ struct Layout<'a> {
     up: &'a str,
     version: &'a str,
     current_tab: &'a str,
-    /// Class and message of each note above the content. Empty messages are not shown.
+    /// CSS class and message of each note above the content. Empty messages are not shown.
     notes: [(&'a str, &'a str); 3],
     content: &'a PageContent,
 }
 
 impl PageRequest {
-    /// Brings this node's tables up to date, so that a session that has ended elsewhere is refused here. Then authenticates the caller of a
-    /// request, and reads its parameters.
+    /// Authenticates the caller and reads the request's parameters. It first brings this node's tables up to date, so that a session that
+    /// was ended on another node is rejected here too.
     ///
     /// # Errors
-    /// The caller has no valid token.
+    /// Fails if the caller has no valid token.
     pub(crate) async fn authenticate(ui: DashboardState, mut parts: Parts) -> Result<Self, Problem> {
         let is_confirmed = confirm_quorum(&*ui.node).await;
         let root = session::base_path(&*ui.node, &parts);
@@ -122,7 +124,8 @@ impl PageRequest {
         self.transport().unary(message).await
     }
 
-    /// Reads from this node's own tables, which were brought up to date once for all calls of the page.
+    /// Reads from this node's own tables without asking a quorum. `authenticate` has already brought the tables up to date, once for the
+    /// whole page.
     pub(crate) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
         let mut request = tonic::Request::new(message);
         request.metadata_mut().insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
@@ -135,7 +138,7 @@ impl PageRequest {
         if self.is_confirmed { self.send(message).await } else { self.read_local(message).await }
     }
 
-    /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
+    /// Returns the warning for a page whose data no quorum has confirmed. The warning says how old the data is.
     pub(crate) async fn stale_data_warning(&self) -> String {
         let Ok(status) = self.read_local(StatusRequest {}).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
@@ -167,7 +170,8 @@ impl PageRequest {
     pub(crate) fn cache_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
         let (rights, zone) = (&self.access.rights, &self.clock.name);
-        // A one-time token may only log in, so it must not get the cached pages of other tokens with the same rights.
+        // A one-time token is valid only for logging in. Add that flag to the cache key, so that such a token cannot get pages that were
+        // cached for other tokens with the same rights.
         let is_exchange_only = self.access.is_exchange_only;
         format!("{page}\n{zone}\n{rights:?}\n{is_exchange_only}")
     }
@@ -177,13 +181,14 @@ impl PageRequest {
         session::cookie(&self.parts.headers, MESSAGE_COOKIE).is_some()
     }
 
-    /// Completes a page for this viewer.
+    /// Wraps the page content in the layout for this viewer, and returns the response.
     pub(crate) fn respond(&self, content: &PageContent) -> Response {
         let page = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or("now");
         self.respond_with(content, &CsrfToken::new(&self.parts.headers), &self.query.to_url(page))
     }
 
-    /// Completes a page. Its forms have this key, and lead back to `back`.
+    /// Wraps the page content in the layout, and returns the response. The page's forms carry the CSRF token `key`, and return to the URL
+    /// `back` after they are submitted.
     pub(crate) fn respond_with(&self, content: &PageContent, key: &CsrfToken, back: &str) -> Response {
         let message = session::cookie(&self.parts.headers, MESSAGE_COOKIE);
         let message = Fields::parse(message.unwrap_or_default().as_bytes());
@@ -220,7 +225,7 @@ impl PageRequest {
     /// Redirects the browser to another page, which shows a message once.
     pub(crate) fn redirect(&self, to: &str, is_good: bool, message: &str) -> Response {
         let kind = if is_good { "good" } else { "bad" };
-        // Browsers limit cookies to 4 KiB.
+        // Truncate the message, because browsers limit cookies to 4 KiB.
         let message = Fields::default().with(kind, &format!("{message:.400}")).to_query();
         let cookie = format!("{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax", self.root);
         with_cookie(redirect(to), cookie)
@@ -238,7 +243,7 @@ pub(crate) fn relative_path_to_ui_root(path: &str) -> String {
     "../".repeat(below.matches('/').count())
 }
 
-/// Returns the viewer's time zone: the one in the link, or the one that the browser remembers.
+/// Returns the viewer's time zone and its name. Uses the `tz` query parameter if it is valid, then the time zone cookie, and otherwise UTC.
 fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone, String) {
     let remembered = Fields::parse(session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default().as_bytes());
     let mut names = [query.get("tz")].into_iter().chain(remembered.iter().next().map(|(name, _)| name));
@@ -251,7 +256,7 @@ fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone,
 pub(crate) struct DashboardState {
     pub(crate) node: Arc<dyn Backend>,
     pub(crate) renders: Arc<PageCache>,
-    /// Counts changes, at most one a second.
+    /// A counter that increases when the cluster's state changes, at most once per second.
     pub(crate) changes: watch::Receiver<u64>,
 }
 

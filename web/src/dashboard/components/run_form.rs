@@ -1,4 +1,4 @@
-//! The form that asks for the parameters of a run: a dialog on the page of a task, or a page of its own.
+//! The form that asks for a run's parameters. It appears either as a dialog on the task's page or as a separate page.
 
 use super::input::{Input, InputKind};
 use super::items::task_name;
@@ -19,14 +19,14 @@ pub(crate) struct RunForm {
     pub(crate) title: String,
     is_dialog: bool,
     pub(crate) inputs: Vec<Input>,
-    /// An error that no field shows.
+    /// An error message that does not belong to any single field.
     pub(crate) problem: String,
 }
 
 impl HtmlSafe for RunForm {}
 
 impl RunForm {
-    /// Returns the dialog of a task that has parameters.
+    /// Returns the form as a dialog. Returns `None` if the task has no parameters or the caller may not run it.
     pub(crate) fn dialog(request: &PageRequest, task: &v1::Task) -> Option<Self> {
         let form = Self { is_dialog: true, ..Self::new(request, task, &[]) };
         (request.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)

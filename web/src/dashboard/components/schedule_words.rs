@@ -1,4 +1,5 @@
-//! Schedules as people type them into the task form: `every weekday at 8:30`. The words stand for one field of a task document.
+//! Parses and formats schedules as people type them into the task form, such as `every weekday at 8:30`. Each such phrase maps to one field
+//! in the task document.
 
 use sched_core::schedule::parse_duration;
 use sched_document::{Document, SCHEDULE_FIELDS, name};
@@ -14,7 +15,7 @@ pub(crate) const EXAMPLES: [&str; 8] = [
     "on request",
     "*/10 9-17 * * 1-5",
 ];
-/// In the order of their numbers in cron.
+/// Names of the weekdays, indexed by their number in cron expressions.
 const WEEKDAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 const UNITS: [(&str, u64); 4] = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
 
@@ -50,7 +51,7 @@ pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     }
 }
 
-/// Parses times of day into cron's list of hours and one minute. Returns `None` unless all times have the same minute.
+/// Parses times of day into a cron hour list and the minute that they share. Returns `None` if their minutes differ.
 fn parse_times(text: &str) -> Option<(String, u8)> {
     let text = text.replace(" am", "am").replace(" pm", "pm");
     // Reject ambiguous lists: in `6 and 7pm`, the 6 could be am or pm.
@@ -76,7 +77,7 @@ fn parse_time(text: &str) -> Option<(u8, u8)> {
     (hour < 24 && minute < 60).then_some((hour, minute))
 }
 
-/// Returns the last three fields of a cron expression.
+/// Converts words that name days, such as `weekday`, to the last three fields of a cron expression.
 fn parse_days(words: &[&str]) -> Option<String> {
     let weekday = |word: &&str| {
         let word = word.trim_end_matches('s');
@@ -92,7 +93,7 @@ fn parse_days(words: &[&str]) -> Option<String> {
     })
 }
 
-/// Returns the words for the schedule of a document, if there are any.
+/// Describes a document's schedule in words. Returns `None` if the document has no schedule that the form can express.
 pub(crate) fn format(document: &Document) -> Option<String> {
     let field = SCHEDULE_FIELDS.into_iter().find(|field| document.has(field))?;
     let text = document.list(field).join(",");

@@ -1,4 +1,4 @@
-//! The filters of the lists of tasks and runs, such as the search `backup team=ops namespace:shop worker:w1`.
+//! Filters for the task list and the run list, such as the search `backup team=ops namespace:shop worker:w1`.
 //!
 //! A page and its "all that match" actions build their calls here, so both find the same items.
 
@@ -15,13 +15,13 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState, TaskOrder, TaskState};
 use std::collections::BTreeMap;
 
-/// Failed and cancelled runs are shown this far back, unless the link says otherwise.
+/// Default for how far back failed and cancelled runs are listed. The `since` query parameter overrides it.
 const DEFAULT_SINCE: &str = "24h";
 
-/// A search, taken apart. All parts must match.
+/// A parsed search string. A task or run must match all of its fields.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Search {
-    /// Part of a name.
+    /// String to search for in task names.
     pub(crate) text: String,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) namespace: Option<String>,
@@ -86,10 +86,10 @@ pub(crate) fn runs_filter(namespace: &str, queue: &str) -> Fields {
     Fields::default().with("queue", queue).with("q", &format!("namespace:{namespace}"))
 }
 
-/// Reads an instant: local time, RFC 3339, milliseconds since 1970, or how long ago.
+/// Parses an instant given as local time, RFC 3339, milliseconds since 1970, or an age such as `24h`.
 ///
 /// # Errors
-/// It is none of these.
+/// Fails if `text` is in none of these formats.
 pub(crate) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Result<Option<i64>, Problem> {
     if text.is_empty() {
         return Ok(None);
@@ -146,7 +146,7 @@ pub(crate) fn effective_since(fields: &Fields) -> &str {
     }
 }
 
-/// Returns what happened to a run, without numbers and ids that only this run has.
+/// Returns the reason for a run's state, with run-specific numbers and ids masked, so that similar runs can be grouped.
 pub(crate) fn normalized_reason(run: &v1::Run) -> String {
     let line = match run.state() {
         RunState::Failed => last_line_beside_reason(run),
@@ -156,7 +156,7 @@ pub(crate) fn normalized_reason(run: &v1::Run) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ")
 }
 
-/// Replaces the words that differ between runs: those with digits, except for short numbers such as exit codes.
+/// Replaces words that contain digits with `…`, because such words tend to differ between runs. Keeps short numbers, such as exit codes.
 fn mask_variable_words(text: &str) -> String {
     let is_short = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
     let general = |word: &str| {
@@ -170,7 +170,7 @@ fn mask_variable_words(text: &str) -> String {
     text.split_whitespace().map(general).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the id of a run's group in links and forms: a hash of its state and normalized reason.
+/// Returns a hash of a run's state and normalized reason. Links and forms use it to identify a group of similar runs.
 pub(crate) fn group_hash(run: &v1::Run) -> String {
     let text = format!("{} {}", run.state, normalized_reason(run));
     format!("{:016x}", hash::stable_hash(text.as_bytes()))

@@ -1,11 +1,13 @@
-//! Sessions of browsers, and the proof that a form comes from the dashboard.
+//! Browser sessions, and protection against cross-site request forgery (CSRF).
 //!
-//! A session is a personal token in a cookie that only the browser and the node see. It lives for 12 h. A logout revokes the token with one
-//! log entry, which ends the session on every node and in every browser that has the cookie. Short tokens that are renewed would add entries
-//! all the time, and would end later. A browser behind `schedcli ui` needs no session: the command sends its own token with each request.
+//! A session is a personal token in a cookie that only the browser and the node see. It is valid for 12 h. A logout revokes the token with
+//! one log entry, which ends the session on every node and in every browser that has the cookie. Short-lived tokens with renewal would add
+//! log entries all the time, and a logout would take effect later. A browser behind `schedcli ui` needs no session, because that command
+//! sends its own token with each request.
 //!
-//! A form carries a random key and its HMAC under the caller's token. So a page of another site cannot make one, and a form that is sent twice
-//! is carried out once. The key is new in each page, which also keeps the compressed page from revealing anything.
+//! Each form carries a random key, and an HMAC of that key computed with the caller's token. Another site cannot compute the HMAC, so it
+//! cannot forge a form. The key also serves as an idempotency key, so a form that is sent twice takes effect once. Each page gets a new
+//! key, so an attacker cannot infer the key from the sizes of compressed pages.
 
 use super::fields::Fields;
 use crate::backend::Backend;
@@ -21,9 +23,10 @@ use sched_core::limits::SESSION_LIFETIME_MS;
 use sched_proto::v1::{CallerKey, FailureKind, RequestKey, request_key};
 use sched_trust::Token;
 
-/// The cookie with the token. The prefix ties it to this host and to TLS.
+/// Name of the cookie that holds the session token. The `__Host-` prefix makes browsers send it only to this host, and only over TLS.
 const SESSION_COOKIE: &str = "__Host-sched";
-/// The session cookie behind a proxy with a path prefix. Browsers accept `__Host-` cookies only with the path `/`.
+/// Name of the session cookie if a proxy serves the dashboard under a path prefix. The usual name does not work there, because browsers
+/// accept `__Host-` cookies only with the path `/`.
 const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
 
 /// Returns the value of a cookie.
@@ -33,8 +36,8 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Returns the path prefix under which the browser sees this node, with a final slash. For a request to the host of `--web-url`, that is
-/// the path of this URL, which a reverse proxy has stripped. Otherwise it is `/`.
+/// Returns the path prefix under which the browser reaches this node, with a final slash. If the request's host matches `--web-url`, the
+/// prefix is the path in that URL; a reverse proxy has stripped it from the request. Otherwise the prefix is `/`.
 pub(crate) fn base_path(node: &dyn Backend, request: &Parts) -> String {
     let host = request_host(request);
     let seen = Uri::try_from(node.public_url()).ok();
@@ -49,13 +52,13 @@ pub(crate) fn request_host(request: &Parts) -> Option<Authority> {
     request.uri.authority().cloned().or_else(host)
 }
 
-/// Adds a new session to a response.
+/// Adds a session cookie with `token` to a response.
 pub(crate) fn with_session(response: Response, root: &str, token: &Token) -> Response {
     with_cookie(response, secret_cookie(session_cookie_name(root), root, &token.to_text(), SESSION_LIFETIME_MS / 1000))
 }
 
-/// Returns a cookie that holds a secret. Its path keeps it from other programs on the same host. It is `SameSite=Lax`, because with
-/// `Strict` a browser would not send it when it comes back from an identity provider.
+/// Returns a `Set-Cookie` value for a secret. The `Path` attribute hides the cookie from other applications on the same host. The cookie is
+/// `SameSite=Lax`, because browsers would not send a `Strict` cookie when the user returns from an identity provider.
 pub(crate) fn secret_cookie(name: &str, root: &str, token: &str, lifetime_s: u64) -> String {
     format!("{name}={token}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax")
 }
@@ -80,7 +83,7 @@ pub(crate) fn set_bearer_token(request: &mut Parts, token: &str) -> bool {
     true
 }
 
-/// The random key in the forms of one page, and its HMAC under the caller's token.
+/// Protects the forms on one page against forgery. `key` is random, and `proof` is its HMAC, computed with the caller's token.
 #[derive(Clone, Debug)]
 pub(crate) struct CsrfToken {
     pub(crate) key: String,
@@ -93,7 +96,7 @@ fn form_signing_key(headers: &HeaderMap) -> hmac::Key {
 }
 
 impl CsrfToken {
-    /// Returns a new key for a caller.
+    /// Generates a CSRF token for the caller that sent these headers.
     pub(crate) fn new(headers: &HeaderMap) -> Self {
         let key = HEXLOWER.encode(&rand::random::<[u8; 12]>());
         let proof = hmac::sign(&form_signing_key(headers), key.as_bytes());
@@ -101,10 +104,10 @@ impl CsrfToken {
         Self { key, proof }
     }
 
-    /// Returns the key of a form.
+    /// Reads and verifies the CSRF token in a submitted form.
     ///
     /// # Errors
-    /// The form was not made for this caller.
+    /// Fails if the token is missing or was not issued to this caller.
     pub(crate) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, Problem> {
         let (key, proof) = (form.get("key"), form.get("proof"));
         let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
@@ -115,7 +118,8 @@ impl CsrfToken {
         Ok(Self { key: key.to_owned(), proof: proof.to_owned() })
     }
 
-    /// Returns the request key of one step. The same step of the same form is carried out once.
+    /// Returns the idempotency key for one call (`step`) that a form causes. If the form is submitted twice, that call takes effect only
+    /// once.
     pub(crate) fn step_request_key(&self, step: &str) -> Option<RequestKey> {
         to_request_key(format!("form-{}-{:016x}", self.key, hash::stable_hash(step.as_bytes())))
     }
@@ -126,9 +130,11 @@ pub(crate) fn to_request_key(key: String) -> Option<RequestKey> {
     Some(RequestKey { key: Some(key) })
 }
 
-/// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
+/// Returns the page to redirect to after a login. That is `to` if it is a dashboard page, and otherwise `ui/now`, so a crafted link cannot
+/// redirect elsewhere.
 pub(crate) fn safe_redirect_target(to: &str) -> &str {
-    // Browsers drop tabs and line breaks, and read `%2e` as a dot.
+    // Decode `%2e` and reject control characters, because both could disguise a `..` segment: browsers read `%2e` as a dot, and drop tabs
+    // and line breaks.
     let path = to.split(['?', '#']).next().unwrap_or_default().to_ascii_lowercase().replace("%2e", ".");
     let stays_below = !path.split('/').any(|segment| segment.trim_end() == "..");
     let is_page = to.starts_with("ui/")

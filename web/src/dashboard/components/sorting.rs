@@ -1,9 +1,9 @@
-//! Sorting of lists by a column. Only one reply of the node is sorted, so the cost does not grow with the number of tasks.
+//! Sorts lists by a column. Only the items in a single reply from the node are sorted, so the cost does not grow with the number of tasks.
 
 use super::fields::Fields;
 use super::format::{Html, link};
 
-/// Rows of a page.
+/// Number of table rows on one page.
 pub(crate) const ROWS_PER_PAGE: u32 = 50;
 
 /// Returns a link that continues a list at `cursor`, or nothing at the end of the list.
@@ -11,7 +11,7 @@ pub(crate) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) 
     Html(if cursor.is_empty() { String::new() } else { link(&query.with("cursor", cursor).to_url(path), text) })
 }
 
-/// The order and the page that a link asks for: `sort=-last&skip=50`.
+/// The sort order and page that a URL's query asks for, such as `sort=-last&skip=50`.
 pub(crate) struct Sorting {
     path: &'static str,
     query: Fields,
@@ -31,7 +31,8 @@ impl Sorting {
         }
     }
 
-    /// Returns the head of a column as HTML. `first` is the order after the first click; the next one reverses it.
+    /// Returns a sortable column header as HTML. `first` is the `sort` value that the first click selects, such as `-last`. Each further
+    /// click reverses the order.
     pub(crate) fn head(&self, first: &str, label: &str) -> Html {
         let column = first.trim_start_matches('-');
         let (state, next) = match (self.column == column, self.is_descending) {
@@ -43,13 +44,13 @@ impl Sorting {
         Html(format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label)))
     }
 
-    /// Returns the URL of the first, unsorted page of the list, with another value for one filter.
+    /// Returns the URL for the first, unsorted page of the list, with the filter `field` set to `value`.
     pub(crate) fn tab_url(&self, field: &str, value: &str) -> String {
         let first_page = self.query.with("cursor", "").with("skip", "").with("reason", "").with("sort", "");
         first_page.with(field, value).to_url(self.path)
     }
 
-    /// Sorts items. Those without a value come last in both directions.
+    /// Sorts `items` by `key`. Items whose key is `None` come last, in both ascending and descending order.
     pub(crate) fn sort<T, K: Ord>(&self, items: &mut [T], key: impl Fn(&T) -> Option<K>) {
         items.sort_by(|a, b| match (key(a), key(b)) {
             (Some(a), Some(b)) if self.is_descending => b.cmp(&a),
@@ -58,7 +59,8 @@ impl Sorting {
         });
     }
 
-    /// Returns the items of this page, and links to the pages around it as HTML. `cursor` leads to the node's next reply.
+    /// Returns the items for the requested page, and HTML links to the previous and next page. After the last of `items`, the next link
+    /// uses `cursor` to fetch more from the node.
     pub(crate) fn page<'a, T>(&self, items: &'a [T], cursor: &str) -> (&'a [T], Html) {
         let rows = ROWS_PER_PAGE as usize;
         let first = self.query.get("skip").parse().unwrap_or(0).min(items.len());

@@ -1,6 +1,6 @@
-//! The fields of the task form, as a view of a task document.
+//! Converts between a task document and the fields in the task form.
 //!
-//! Only a field whose text was changed is written. So the document keeps all that the form does not show, or shows in simpler words.
+//! Only fields that the user changed are written back. So the document keeps all settings that the form omits or shows in simplified form.
 
 use super::fields::Fields;
 use super::format::normalize_line_ends;
@@ -36,13 +36,13 @@ pub(crate) fn field_at(place: &str) -> Option<&'static str> {
     PLACES.into_iter().find(|(_, part)| contains(part)).map(|(input, _)| input)
 }
 
-/// Whether the action is a command that the form can change, or there is none yet.
+/// Whether the form can edit the task's action. That is the case if the action is a command, or if the document has no action yet.
 pub(crate) fn has_plain_command(document: &Document) -> bool {
     ACTION_FIELDS.iter().all(|kind| *kind == name::ACTION_COMMAND || !document.has(kind))
 }
 
-/// Returns the form's values for a document. If its schedule takes no time zone, that field is preset to `zone`, in case the user changes
-/// the schedule.
+/// Returns the form's values for a document. If the document's schedule uses no time zone, the form's time zone field is preset to `zone`,
+/// in case the user switches to a schedule that needs a zone.
 pub(crate) fn read(document: &Document, zone: &str) -> Fields {
     PLACES.into_iter().fold(param_rows::read(document, Fields::default()), |form, (input, place)| {
         let text = match input {
@@ -59,7 +59,7 @@ pub(crate) fn read(document: &Document, zone: &str) -> Fields {
 /// Writes the changed fields of a form into the document from which it was [`read`].
 ///
 /// # Errors
-/// The words of the schedule are not understood, or a parameter is declared twice.
+/// Fails if the schedule cannot be parsed, or a parameter is declared twice.
 pub(crate) fn write(document: &mut Document, form: &Fields, zone: &str) -> Result<(), Rejection> {
     let shown = read(document, zone);
     let items = |text: &str| Vec::from_iter((!text.is_empty()).then(|| text.to_owned()));
@@ -104,7 +104,7 @@ fn takes_zone(document: &Document) -> bool {
     field(name::SCHEDULE_TZ).is_some_and(|zone| zone.with.iter().any(|form| document.has(form)))
 }
 
-/// Replaces the schedule, and keeps the options that fit the new one.
+/// Replaces the document's schedule with the schedule that `words` describe. Keeps the schedule options that still apply.
 fn write_schedule(document: &mut Document, words: &str) -> Result<(), Rejection> {
     let Some((form, value)) = schedule_words::parse(words) else {
         let expected = "\"every day at 03:00\", \"every 15 minutes\", \"on request\" or a cron expression";
@@ -126,7 +126,7 @@ pub(crate) fn shell_script(words: &[String]) -> Option<&str> {
     (shell == SHELL).then_some(script)
 }
 
-/// Quotes an argument, unless it stands for a parameter.
+/// Quotes an argument for a shell, unless it is a parameter placeholder such as `{param:NAME}`.
 fn quote(word: &str) -> String {
     match word.strip_prefix("{param:").and_then(|rest| rest.strip_suffix('}')) {
         Some(name) if shell_quote(name) == name => word.to_owned(),
@@ -134,14 +134,14 @@ fn quote(word: &str) -> String {
     }
 }
 
-/// Returns a command as a shell takes it.
+/// Formats a command's arguments as a shell command line.
 fn format_command(words: &[String]) -> String {
     let quoted = || words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ");
     shell_script(words).map_or_else(quoted, str::to_owned)
 }
 
-/// Turns a command line into arguments. An absolute path with plain arguments runs without a shell, because a namespace may allow only some
-/// programs.
+/// Turns a command line into arguments. Most command lines are wrapped in `/bin/sh -c`. An absolute path with plain arguments runs
+/// directly, because a namespace's rules may allow that program but not the shell.
 fn parse_command(line: &str) -> Vec<String> {
     if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word)) {
         return line.split_whitespace().map(str::to_owned).collect();

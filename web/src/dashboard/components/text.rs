@@ -1,4 +1,5 @@
-//! The output of runs as HTML: each line with its number, which is a link, its time, and the terminal's colours as classes. All else is plain text.
+//! Renders the output of runs as HTML. Each line gets its time and a line number that links to the line. Terminal colours become CSS
+//! classes. Everything else is shown as plain text.
 
 use super::format::{ViewerClock, escape, normalize_line_ends};
 use sched_core::text::{is_safe_to_display, parse_escape_sequence};
@@ -9,7 +10,7 @@ use std::fmt::Write as _;
 #[derive(Debug)]
 pub(crate) struct Line {
     pub(crate) offset: u64,
-    /// From 1; 0 if unknown.
+    /// Line number, counted from 1. It is 0 if the number is unknown.
     pub(crate) number: u64,
     pub(crate) unix_ms: Option<i64>,
     pub(crate) text: Vec<u8>,
@@ -44,7 +45,7 @@ pub(crate) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
 /// Turns output into HTML, line by line.
 #[derive(Default, Debug)]
 pub(crate) struct AnsiRenderer {
-    /// The attempt that links name.
+    /// Number of the attempt whose output is rendered. The link on each line number includes it.
     attempt: u32,
     /// Text to highlight, with ASCII letters in lower case.
     wanted: String,
@@ -77,7 +78,7 @@ impl AnsiRenderer {
         self.is_within = !line.is_complete();
     }
 
-    /// Escapes a text, and marks the wanted parts.
+    /// Escapes `text` for HTML, and wraps each match of the search text in `<mark>`.
     fn highlight(&self, text: &str) -> String {
         let (mut html, mut done) = (String::new(), 0);
         if !self.wanted.is_empty() {
@@ -100,7 +101,7 @@ impl AnsiRenderer {
                 self.apply_style_sequence(sequence);
                 rest = &rest[length..];
             } else if let Some(after) = rest.get(1..) {
-                // An escape character alone, or the end of the text.
+                // Skip an escape character that does not begin a complete escape sequence.
                 rest = after;
             }
         }
@@ -122,7 +123,8 @@ impl AnsiRenderer {
         let _ = write!(html, "{}{}{text}{}{end}", colour.unwrap_or_default(), bold.0, bold.1);
     }
 
-    /// Applies colour and weight from `ESC [ … m`. Other sequences move the cursor or clear the screen.
+    /// Applies the colour and font weight from an `ESC [ … m` sequence. Ignores other sequences, such as cursor movements or clearing the
+    /// screen.
     fn apply_style_sequence(&mut self, sequence: &[u8]) {
         let Some(codes) = sequence.strip_prefix(b"[").and_then(|codes| codes.strip_suffix(b"m")) else {
             return;

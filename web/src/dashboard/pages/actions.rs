@@ -1,8 +1,10 @@
-//! Actions: each form is posted here, and redirected back to its page.
+//! Handles the action buttons of the dashboard. Their forms are posted here, and the browser is then redirected back to the page it came
+//! from.
 //!
 //! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or `all pause` for everything that the page's
-//! filter finds. Each item is changed under a key of its own. So a form that arrives twice, or again after an unknown outcome,
-//! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
+//! filter finds. Each item is changed under its own request key, by which the cluster recognizes repeats. So no change is applied twice if
+//! a form is posted again, for example after an unknown outcome. An action that cannot be undone needs a confirmation, which shows the
+//! number of items.
 
 use crate::dashboard::components::{
     calls::{RETRY_TIMEOUT, retry_until},
@@ -28,9 +30,9 @@ use tokio::time::Instant;
 
 /// Maximum number of concurrent changes. Concurrent changes share log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
-/// Maximum number of items in one step: one page of a list.
+/// Maximum number of items that one form submission changes. It equals the maximum page size of a list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
-/// Above this number of items, the user confirms by typing the number.
+/// If an action affects more items than this, the user must confirm it by typing the number of items.
 const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
 /// Maximum number of skipped items that the result page lists.
 const SKIPPED_ITEMS_LISTED_MAX: usize = 50;
@@ -56,7 +58,7 @@ enum ActionKind {
     DismissQueue,
 }
 
-/// The subject of an action.
+/// The kind of object that an action changes.
 #[derive(Clone, Copy, strum::AsRefStr)]
 #[strum(serialize_all = "lowercase")]
 enum ActionTargetKind {
@@ -68,7 +70,7 @@ enum ActionTargetKind {
     Queue,
 }
 
-/// An action, with its name in forms and its messages.
+/// Describes a dashboard action: the name by which forms refer to it, and the messages that the user sees.
 struct ActionSpec {
     kind: ActionKind,
     name: &'static str,
@@ -118,12 +120,12 @@ const ACTION_SPECS: [ActionSpec; 20] = [
         .confirm("Clear the spool of", "Operations that were accepted and wait are deleted, new tasks among them."),
 ];
 
-/// An action as a form asks for it.
+/// An action that a posted form requests, with the items to change.
 struct Action {
     spec: ActionSpec,
-    /// Tasks, runs or workers.
+    /// Ids or names of the objects to change, such as tasks, runs or workers.
     items: Vec<String>,
-    /// Where the next step continues, if there are more items.
+    /// List cursor for the next batch of items. Empty if there are no more items.
     cursor: String,
     fields: Fields,
     key: CsrfToken,
@@ -178,7 +180,8 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
     Ok(request.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
 }
 
-/// Returns the page to go back to after a form. Anything but a known page becomes `now`, to prevent redirects to other sites.
+/// Returns the page to go back to after a form is submitted. An unknown page is replaced with the page `now`, to prevent redirects to other
+/// sites.
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
@@ -187,7 +190,7 @@ fn return_path(form: &Fields) -> String {
 }
 
 impl Action {
-    /// Reads an action and finds its items. Returns `None` for an unknown one.
+    /// Reads the action from a form, and finds the items to change. Returns `None` if the action is unknown.
     async fn from_form(request: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Option<Self>, Problem> {
         let mut words = form.get("do").split_whitespace().peekable();
         let is_all = words.next_if_eq(&"all").is_some();
@@ -196,7 +199,7 @@ impl Action {
             return Ok(None);
         };
         let mut fields = form.clone();
-        // `backfill 42 FROM TO` names the range, too.
+        // A backfill button can also carry the time range, as in `backfill 42 FROM TO`.
         let named: Vec<&str> = words.collect();
         if let (ActionKind::Backfill, [_, from, to]) = (spec.kind, named.as_slice()) {
             fields = fields.with("from", from).with("to", to);
@@ -206,7 +209,7 @@ impl Action {
             (_, Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
             (true, Task) => retry_until(until, || find_matching_tasks(request, form)).await?,
             (true, _) => retry_until(until, || find_matching_runs(request, form)).await?,
-            // Names of workers can contain spaces.
+            // Join the words again, because a worker's name can contain spaces.
             (false, Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
                 Some(item) => (vec![(*item).to_owned()], String::new()),
@@ -216,10 +219,11 @@ impl Action {
         Ok(Some(Self { spec, items, cursor, fields, key, until }))
     }
 
-    /// Returns the confirmation question, unless the user has confirmed this number of items.
+    /// Returns the question that asks the user to confirm the action. Returns `None` if the action needs no confirmation, or if the user
+    /// has already confirmed it for the same number of items.
     fn confirmation_question(&self) -> Option<(&'static str, &'static str)> {
         let sure = self.fields.get("sure");
-        // An action on many items continues in steps, by a cursor. The confirmation of the first step covers the later steps.
+        // An action on many items runs in batches, and the form of each later batch has a cursor. The user confirms only the first batch.
         let is_sure = sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
         self.spec.confirmation.filter(|_| !is_sure)
     }
@@ -272,7 +276,7 @@ impl Action {
         outcome
     }
 
-    /// Makes one call. Returns what happened, in words.
+    /// Carries out the action for one item. Returns the result message for the user.
     async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, Problem> {
         let ActionSpec { kind, name, done, .. } = self.spec;
         let key = self.key.step_request_key(&format!("{name} {item}"));
@@ -382,7 +386,7 @@ impl Action {
         Ok(format!("{name}: {done}."))
     }
 
-    /// Returns the fields with which the form is sent again.
+    /// Returns the form fields that are needed to post this action again, either to confirm it or to continue at `cursor`.
     fn resubmit_fields<'a>(&'a self, cursor: &'a str) -> Vec<(&'a str, &'a str)> {
         let own = ["key", "proof", "back", "sure", "cursor"];
         let mut fields: Vec<_> = self.fields.iter().filter(|(name, _)| !own.contains(name)).collect();
@@ -398,7 +402,7 @@ fn split_namespace(item: &str) -> (String, String) {
     form_urlencoded::parse(item.as_bytes()).into_owned().next().unwrap_or_default()
 }
 
-/// Finds the tasks of a page's filter, as it was when the page was rendered.
+/// Finds the tasks that match a page's filter. Leaves out tasks that were created after the page was rendered.
 async fn find_matching_tasks(request: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
@@ -412,7 +416,7 @@ async fn find_matching_tasks(request: &PageRequest, form: &Fields) -> Result<(Ve
     Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
 }
 
-/// Finds the runs that match a page's filter. If the form names a `reason`, keeps only the runs of that group.
+/// Finds the runs that match a page's filter. If the form has a `reason` field, keeps only the runs whose `group_hash` equals that field.
 async fn find_matching_runs(request: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
@@ -430,13 +434,13 @@ async fn find_matching_runs(request: &PageRequest, form: &Fields) -> Result<(Vec
     Ok((runs, reply.cursor))
 }
 
-/// Outcome of the items.
+/// Combined result of an action over all its items.
 #[derive(Default, Debug)]
 struct Outcome {
     done: u64,
     /// Result message of the last item.
     last: String,
-    /// Items with the reason why nothing was changed.
+    /// The items that were not changed, each with the reason.
     skipped: Vec<(String, String)>,
 }
 

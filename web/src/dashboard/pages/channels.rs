@@ -1,4 +1,4 @@
-//! The page of channels: where alerts go.
+//! The page that lists and edits channels, which are the destinations of alerts.
 
 use crate::dashboard::components::{fields::Fields, renders::PageContent, request::PageRequest, session::CsrfToken};
 use crate::problem::Problem;
@@ -22,14 +22,14 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     PageContent::new("Channels", &Page { channels, can_change })
 }
 
-/// Carries out a form of the page.
+/// Handles a form that is posted from the channels page.
 pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: &CsrfToken) -> Response {
     let (is_good, message) =
         execute(request, key, form).await.unwrap_or_else(|problem| (false, problem.failure.message));
     request.redirect("channels", is_good, &message)
 }
 
-/// Returns whether the action went well, and what happened.
+/// Carries out the form's action. Returns whether it succeeded, and a message for the user.
 async fn execute(request: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<(bool, String), Problem> {
     let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name")));
     let name = channel.to_owned();
@@ -57,7 +57,7 @@ async fn execute(request: &PageRequest, key: &CsrfToken, form: &Fields) -> Resul
     Ok((true, format!("{channel} is saved.")))
 }
 
-/// Adds a channel to the defaults of the cluster, or removes it.
+/// Adds a channel to the cluster's default alert channels, or removes it from them.
 async fn set_default(request: &PageRequest, key: &CsrfToken, name: &str, is_default: bool) -> Result<(), Problem> {
     let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
     let others = channels.iter().filter(|channel| channel.is_default && channel.name != name);

@@ -10,9 +10,9 @@ use askama::Template;
 use sched_core::call::Call;
 use sched_proto::v1::{self, FailureKind, NodeRole, Severity};
 
-/// Maximum number of rows in each table. The command line can list all.
+/// Maximum number of rows in each table. The complete lists are available on the command line.
 const ROWS_MAX: u32 = 100;
-/// Number of objects to show for a line of the audit log. Batches can have many.
+/// Maximum number of affected objects to show for one line of the audit log. A batch call can affect many objects.
 const AUDIT_OBJECTS_SHOWN_MAX: usize = 5;
 
 #[derive(Template)]
@@ -87,7 +87,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     PageContent::new("Cluster", &page)
 }
 
-/// Leaves out what the caller may not see.
+/// Turns a `Denied` error into `None`, so that the page omits a table that the caller may not see.
 fn omit_if_denied(table: Result<Table, Problem>) -> Result<Option<Table>, Problem> {
     match table {
         Err(problem) if problem.has_kind(FailureKind::Denied) => Ok(None),

@@ -1,6 +1,6 @@
 //! The task editor. It has two tabs for one document: a form ([`task_form`]), and the YAML of `schedcli enqueue -f`.
 //!
-//! The document travels with each request, so the node keeps no draft. Both tabs show the next starts before anything is saved.
+//! The document travels with each request, so the node keeps no draft. Both tabs show the task's next run times before anything is saved.
 
 use crate::backend::run_blocking_with_result;
 use crate::dashboard::components::{
@@ -29,9 +29,9 @@ use std::collections::BTreeSet;
 
 /// Number of upcoming starts in the preview.
 const PREVIEW_STARTS_MAX: u32 = 5;
-/// The preview warns if the minute of the first start already has this many starts.
+/// The preview warns if at least this many runs are already scheduled for the minute in which the task first starts.
 const CROWDED_STARTS_MIN: u64 = 10;
-/// Maximum number of suggested labels, and of workers that are read to find them.
+/// Maximum number of worker labels that the form suggests. It also limits how many workers are read to collect the labels.
 const SUGGESTED_LABELS_MAX: u32 = 200;
 
 #[derive(Template)]
@@ -44,9 +44,9 @@ struct Page<'a> {
     /// The fields of the form, under their headings.
     groups: Vec<(&'static str, Vec<Input>)>,
     params: Vec<Input>,
-    /// An error that no field shows.
+    /// Error message for the whole page, used if the error does not belong to a form field.
     problem: String,
-    /// The next starts, or why there are none.
+    /// Preview of the next start times, or the error that prevented the preview.
     preview: Result<Preview, String>,
     zone: &'a str,
 }
@@ -58,7 +58,7 @@ struct Preview {
     notes: Vec<String>,
 }
 
-/// What the editor holds.
+/// The unsaved contents of the task editor.
 #[derive(Clone)]
 struct Draft {
     /// The task that is being edited. Absent for a new task.
@@ -66,7 +66,7 @@ struct Draft {
     /// Generation of the stored task when editing began.
     generation: u64,
     yaml: String,
-    /// The values of the form, which override those in `yaml`. Absent in the YAML tab.
+    /// The values of the form, which override those in `yaml`. This is `None` if the user is editing in the YAML tab.
     form: Option<Fields>,
 }
 
@@ -86,7 +86,8 @@ impl Draft {
         Ok(document)
     }
 
-    /// Returns the document with the changes of the form, and whether the form can change its command.
+    /// Returns the task document with the form's values applied. Also returns whether the task has a plain command, which the form can
+    /// edit.
     async fn resolve(&self, request: &PageRequest) -> Result<(Result<Document, Problem>, bool), Problem> {
         let (draft, zone) = (self.clone(), request.clock.name.clone());
         let resolve = move || {
@@ -101,7 +102,7 @@ impl Draft {
         run_blocking_with_result(&*request.ui.node, request.access.principal, resolve).await
     }
 
-    /// Shows a document in one of the tabs.
+    /// Loads a task document into the editor. `tab` selects whether it appears as YAML or as a form.
     fn open(&mut self, request: &PageRequest, document: &Document, tab: &str) -> Result<(), Problem> {
         self.yaml = to_yaml(document)?;
         self.form = (tab != "yaml").then(|| task_form::read(document, &request.clock.name));
@@ -117,7 +118,7 @@ async fn fetch_stored_task(request: &PageRequest, task: Option<&String>) -> Resu
     Ok(request.fetch_task(task).await?.task)
 }
 
-/// Returns the document with which a new task begins.
+/// Returns the initial document that the editor shows for a new task.
 fn new_document(request: &PageRequest) -> Result<Document, Problem> {
     let namespace = request.access.rights.namespaces.names().and_then(|names| names.iter().next());
     let form = Fields::default().with("schedule", schedule_words::EXAMPLES[0]).with("zone", &request.clock.name);
@@ -176,7 +177,7 @@ pub(crate) async fn submit(
     })
 }
 
-/// Rejects a form without a command. A new task also needs a name, because the list of tasks finds tasks by name.
+/// Rejects a form without a command. A new task also needs a name, because the dashboard's task list looks tasks up by name.
 fn check_required_fields(draft: &Draft, document: &Document) -> Result<(), Rejection> {
     if draft.form.is_none() {
         return Ok(());
@@ -363,8 +364,8 @@ async fn build_preview(request: &PageRequest, mut document: Document) -> Result<
     })
 }
 
-/// Returns a note if many tasks start in the same minute as the first of `times`. Looks one day ahead, and only if the caller may read
-/// totals.
+/// Returns a note if many tasks start in the same minute as the first of `times`. Returns `None` if that time is a day or more away, or if
+/// the caller may not read the per-minute totals.
 async fn describe_crowded_minute(request: &PageRequest, times: &[i64]) -> Option<String> {
     let at = times.first().filter(|at| **at < request.clock.now + DAY_MS && request.is_allowed(Call::Minutes))?;
     let from = at - at.rem_euclid(MINUTE_MS);

@@ -1,4 +1,4 @@
-//! The find box: leads to a run, a task, the runs of a queue, or the tasks that match.
+//! Handles the search box. It redirects to a run, a task, the runs of a queue, or the list of matching tasks.
 
 use crate::dashboard::components::{fields::Fields, request::PageRequest, session::redirect};
 use axum::response::Response;

@@ -1,4 +1,4 @@
-//! Live updates: one stream for each browser that signals only that something has changed. The page then loads itself again.
+//! Live updates. Each browser gets a stream that tells it when something has changed, but not what. The page then reloads itself.
 
 use crate::backend::Backend;
 use crate::dashboard::components::{
@@ -21,15 +21,17 @@ use tokio_stream::wrappers::WatchStream;
 
 /// Viewers are notified of changes at most this often.
 const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Pages that take long are loaded less often: rendering takes at most a tenth of the time.
+/// The pause between notifications is the duration of the last render multiplied by this factor. Slow pages thus reload less often, and
+/// rendering takes at most a tenth of the time.
 const RENDER_TIME_FACTOR: u32 = 10;
 const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Pages are refreshed this often even without changes, because they show relative times such as "2 min ago".
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// How often a node without changes checks for a quorum. A follower that is alone keeps its role, so it has no other way to notice.
+/// Interval at which a node checks for a quorum while nothing changes. An isolated follower stays a follower, so it would not otherwise
+/// notice that the quorum is lost.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Counts changes until the node stops: at most one a second, whatever happens.
+/// Increments the `changes` counter whenever pages should reload, but at most once a second. Runs until the node stops.
 pub(crate) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache>, changes: watch::Sender<u64>) {
     let mut of_node = node.subscribe_to_changes();
     let mut has_quorum = true;
@@ -55,7 +57,7 @@ pub(crate) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache
     }
 }
 
-/// Waits until the quorum is lost or back, or until a page wrongly shows that it is lost.
+/// Waits until the quorum is lost or regained. Also returns if a page was rendered with a "no quorum" warning that no longer applies.
 async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quorum: &mut bool) {
     loop {
         sleep(QUORUM_CHECK_INTERVAL).await;

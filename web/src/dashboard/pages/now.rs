@@ -1,4 +1,4 @@
-//! The first page: what needs attention, and what the last and the next day look like.
+//! The dashboard's home page. It shows open problems, and charts of the runs in the last and the next 24 hours.
 
 use crate::dashboard::components::{
     charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart, p99_bucket},
@@ -18,9 +18,9 @@ use sched_core::time::rewrite_instants;
 use sched_proto::show::format_run_id;
 use sched_proto::v1;
 
-/// Rows of each section that are shown before the viewer asks for all.
+/// Maximum number of rows in each section, unless the viewer asks to see all rows.
 const ROWS_MAX: usize = 10;
-/// The sections: kind, heading, and the page that has more about it.
+/// The sections of the page. Each entry has a problem kind, a heading, and a link to the page with details.
 const SECTIONS: [(ProblemKind, &str, &str); 6] = [
     (ProblemKind::Undelivered, "Alerts that do not arrive", "channels"),
     (ProblemKind::Failing, "Failing", "tasks?show=failing"),
@@ -29,7 +29,8 @@ const SECTIONS: [(ProblemKind, &str, &str); 6] = [
     (ProblemKind::Slow, "Running too long", "runs?state=running"),
     (ProblemKind::Queue, "Failures in queues", "queues"),
 ];
-/// The page advises spreading the starts if one minute has at least this many, and is also far above the average.
+/// The page advises spreading out start times if the busiest minute has at least this many starts, and also has far more starts than an
+/// average minute.
 const PEAK_STARTS_MIN: u64 = 20;
 const PEAK_TO_AVERAGE_RATIO: u64 = 10;
 
@@ -48,7 +49,7 @@ struct Page {
     charts: Option<DayCharts>,
 }
 
-/// The starts of the last and the next 24 hours.
+/// Charts of the number of run starts, for the past 24 hours and for the next 24 hours.
 struct DayCharts {
     past: String,
     ahead_note: Html,
@@ -76,7 +77,7 @@ struct Row {
     id: String,
     name: String,
     namespace: String,
-    /// Page of the task; may be empty.
+    /// Link to the task's page. May be empty.
     link: String,
     since: Html,
     text: String,
@@ -230,7 +231,8 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
     Some(most.map_or_else(|| "late starts".to_owned(), |ms| format!("starts within {}", format_duration(ms))))
 }
 
-/// Draws the last and the next 24 hours. The charts count all tasks, so callers who are limited to some namespaces do not get them.
+/// Draws the charts for the last and the next 24 hours. Returns `None` if the caller is limited to some namespaces, because the charts
+/// count all tasks.
 async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Problem> {
     if !request.is_allowed(Call::Minutes) {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! The queues of applications.
+//! The page that lists job queues.
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -23,10 +23,10 @@ struct Page {
 
 struct Row {
     queue: v1::Queue,
-    /// Namespace and name as one word, for forms.
+    /// The queue's namespace and name, encoded as `NAMESPACE=NAME` for use in forms.
     item: String,
     link: String,
-    /// The counters, each with its column and its HTML.
+    /// Job counts, as pairs of column name and cell HTML.
     counts: [(&'static str, Html); 4],
     oldest: String,
 }

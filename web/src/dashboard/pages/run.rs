@@ -1,4 +1,4 @@
-//! One run: why it failed, the end of its output, and how it differs from the last one that finished.
+//! The page for one run. It shows why the run failed, the end of its output, and how it differs from the task's last successful run.
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -17,7 +17,7 @@ use sched_proto::v1::{self, RunState};
 
 /// Maximum number of attempts that get a link to their output. A run can have hundreds.
 const ATTEMPTS_MAX: u32 = 10;
-/// Maximum number of the task's failed runs whose reasons are compared with that of this run.
+/// Maximum number of the task's failed runs that are checked for the same failure reason as the displayed run.
 const COMPARED_FAILURES_MAX: u32 = 100;
 
 #[derive(Template)]
@@ -41,13 +41,13 @@ struct Page {
     output_links: Html,
     has_output: bool,
     is_end: bool,
-    /// Source of new output while the run is in progress.
+    /// URL from which the page fetches new output while the run is in progress.
     follow: String,
     output: String,
     no_output: &'static str,
     facts: Vec<DetailRow>,
     result: String,
-    /// Its children, by worker.
+    /// One row for each child run, labelled with the child's worker.
     children: Vec<DetailRow>,
     success: Html,
     differences: Vec<DetailRow>,
@@ -99,7 +99,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         },
         may_run_again: !run.params.is_empty() && request.is_allowed(Call::Trigger),
         buttons: buttons(request, &run),
-        // Parent and child runs get no previous and next links, because the adjacent run numbers belong to children.
+        // Parent and child runs get no links to the previous or next run, because the adjacent run numbers belong to child runs.
         neighbours: Html(match run.parent {
             Some(parent) => format!("parent: {}", run_link(request, parent)),
             None if run.children.is_some() => String::new(),
@@ -172,7 +172,8 @@ async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunRe
     Ok(reply)
 }
 
-/// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
+/// Returns a sentence that says how many other runs of the task failed, and how many failed for the same reason as `run`. `failed` holds
+/// the task's newest failed runs.
 fn describe_other_failures(request: &PageRequest, run: &v1::Run, failed: &[v1::Run]) -> String {
     let others: Vec<&v1::Run> = failed.iter().filter(|other| other.id != run.id).collect();
     let Some(oldest) = others.last() else {
@@ -215,7 +216,7 @@ fn buttons(request: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static 
     }
 }
 
-/// Returns links to the runs before and after, and to the last one that finished.
+/// Returns links to the task's previous run, next run, and last successful run.
 fn neighbour_links(
     request: &PageRequest,
     run: v1::RunId,
@@ -236,7 +237,7 @@ fn neighbour_links(
     links.join(" ")
 }
 
-/// Says what a search has found, and why a page has only the end of the output.
+/// Returns a note on the displayed output: the number of search matches, or the reason why only the end of the output is shown.
 fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
     let found = format_count(output.lines.len() as u64, "matching line");
     match output.window {
@@ -332,7 +333,7 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     facts.into_iter().map(|(name, value)| (name, Html(value))).collect()
 }
 
-/// Returns the differences from the task's last finished run.
+/// Returns the differences between `run` and `success`, the task's last successful run.
 fn diff_with_last_success(request: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<DetailRow> {
     let ran = |run: &v1::Run| run_duration_ms(request, run).map(format_duration).unwrap_or_default();
     let params = |run: &v1::Run| {

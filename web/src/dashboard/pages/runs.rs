@@ -1,5 +1,5 @@
-//! The list of runs. Those that may need an action are grouped by what happened to them, so that a task that runs every minute does not
-//! hide one that runs every night.
+//! The page that lists runs. Runs that may need an action are grouped by state and reason. Otherwise, a task that runs every minute would
+//! crowd out a task that runs every night.
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -17,17 +17,17 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState};
 use std::collections::{BTreeSet, HashMap};
 
-/// Runs shown for each group, until one group is chosen.
+/// Maximum number of runs shown for each group. The limit does not apply to a group that the viewer has selected.
 const ROWS_MAX: usize = 10;
-/// Groups that are shown; the largest come first.
+/// Maximum number of groups shown. The largest groups come first.
 const GROUPS_MAX: usize = 50;
 
-/// The groups start expanded if there are at most this many.
+/// If the page has at most this many groups, they are initially expanded.
 const OPEN_GROUPS_MAX: usize = 3;
 /// Maximum number of task names in the heading of a group.
 const NAMED_TASKS_MAX: usize = 3;
 
-/// The query parameter that the tabs set.
+/// Name of the query parameter that holds the selected filter tab.
 const FILTER_FIELD: &str = "state";
 /// Value and label of each tab.
 const FILTER_TABS: [(&str, &str); 7] = [
@@ -49,7 +49,7 @@ struct Page {
     sorting: Sorting,
     count: String,
     filter: String,
-    /// A page has either rows or groups.
+    /// The runs as a flat list. Empty if the page shows `groups` instead.
     rows: Vec<RunRow>,
     groups: Vec<RunsWithSameReason>,
     more: Html,
@@ -80,7 +80,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let since = call.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
     let mut filter = fields.with("reason", "").with("since", &since);
     if !fields.has("until") {
-        // An action on all matching runs must not include runs that are newer than this page.
+        // End the filter's time range at the current time, so that an action on all matching runs skips runs that are newer than this page.
         filter = filter.with("until", &clock.now.to_string());
     }
     let v1::ListRunsReply { mut runs, cursor } = request.read_local(call).await?;
@@ -116,7 +116,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     PageContent::new("Runs", &page)
 }
 
-/// Returns the largest groups, and a sentence that counts all.
+/// Groups runs by their reason. Returns the largest groups, and a sentence with the total numbers of runs, tasks and reasons.
 fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
     let (chosen, state) = (request.query.get("reason"), request.query.get("state"));
     let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
@@ -140,12 +140,13 @@ fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSame
     (largest.collect(), count)
 }
 
-/// Formats a time filter for its input field: milliseconds since 1970 become local time, and anything else stays.
+/// Formats a time filter for its input field: milliseconds since 1970 become local time, and any other text is returned unchanged.
 fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
     text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-/// Lists the names of the first few tasks. Nameless jobs are listed by their function, once for each function.
+/// Lists the names of the first few tasks that `runs` belong to. A job without a name is listed under the name of its function. Each name
+/// appears only once.
 fn name_tasks(runs: &[&v1::Run]) -> String {
     let title = |run: &v1::Run| run.job_title.clone().filter(|_| run.task_name.is_none());
     let tasks: BTreeSet<_> = runs.iter().map(|run| title(run).unwrap_or_else(|| task_name_of_run(run))).collect();

@@ -1,6 +1,7 @@
-//! Logging in and out: with a one-time token, or at `/sign-on/PROVIDER`, which sends a browser to an identity provider and receives it back.
+//! Login and logout. A user logs in with a one-time token, or at `/sign-on/PROVIDER`. That URL redirects the browser to an identity
+//! provider, and also handles the provider's callback.
 //!
-//! Each provider has its own URL, so that one provider cannot pass off another's code as its own (RFC 9700, 4.4).
+//! Each provider has its own URL, so that one provider cannot pass off another provider's authorization code as its own (RFC 9700, 4.4).
 
 use crate::backend::{InProcessTransport, SignOnGoal};
 use crate::dashboard::components::{
@@ -82,7 +83,8 @@ async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Field
 async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
     let root = base_path(&*ui.node, parts);
     let ticket = session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
-    // A session without a ticket means that the page was reloaded after a successful sign-on.
+    // If the browser has a session cookie but no sign-on cookie (the ticket), the page was reloaded after a successful sign-on. Go on to
+    // the dashboard.
     if ticket.is_empty() && set_authorization_from_cookie(parts, &root) {
         return Ok(redirect("../ui/now"));
     }
@@ -110,10 +112,10 @@ fn ticket_cookie_name(root: &str) -> String {
 #[derive(Template)]
 #[template(path = "login.html")]
 struct LoginPage<'a> {
-    /// Relative path to the root of the node.
+    /// Relative path from this page to the node's root URL.
     up: &'a str,
     problem: &'a str,
-    /// Page to show afterwards.
+    /// Page to open after the login.
     to: &'a str,
     providers: Vec<String>,
     /// The command that logs `schedcli` in. If set, the page shows it instead of the login form.
@@ -184,7 +186,8 @@ pub(crate) async fn log_out(
     body: Body,
 ) -> Result<Response, Problem> {
     let root = base_path(&*ui.node, &parts);
-    // The token of `schedcli ui` is not a session, and stays.
+    // Revoke the access token only if it came from the session cookie. The token that `schedcli ui` uses does not belong to a session, so
+    // it stays valid.
     let is_session = set_authorization_from_cookie(&mut parts, &root);
     let form = read_form(body).await?;
     CsrfToken::from_form(&parts.headers, &form)?;

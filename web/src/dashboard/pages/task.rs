@@ -1,4 +1,4 @@
-//! One task: whether it is well, its last and next run, and what it does. Then its durations, history and definition.
+//! The page for one task. It shows the task's health, last and next run, and action, followed by its run durations, history and definition.
 
 use crate::dashboard::components::{
     charts::{DAY_MS, Occurrence, draw_durations},
@@ -27,7 +27,7 @@ const RUNS_MAX: u32 = 50;
 const HISTORY_LINES_MAX: usize = 20;
 /// Maximum number of unfinished runs shown at the top of the page.
 const RUNS_UNDER_WAY_MAX: usize = 2;
-/// Fields of the definition that are shown beside the action.
+/// Fields of the task definition that are shown beside the task's action, as pairs of label and field name.
 const SHOWN_FIELDS: [(&str, &str); 6] = [
     ("Owner", name::OWNER),
     ("User", name::ACTION_USER),
@@ -38,9 +38,9 @@ const SHOWN_FIELDS: [(&str, &str); 6] = [
 ];
 /// Number of future occurrences to list.
 const UPCOMING_LISTED_MAX: usize = 5;
-/// How far ahead occurrences are looked for. The next one is always shown.
+/// How far into the future the page lists start times. The next start time is always shown, even if it is further away.
 const UPCOMING_HORIZON_MS: i64 = 14 * DAY_MS;
-/// How far ahead changes of the clock are shown.
+/// How far into the future the page looks for daylight saving changes.
 const CLOCK_CHANGES_HORIZON_MS: i64 = 60 * DAY_MS;
 
 #[derive(Template)]
@@ -55,7 +55,7 @@ struct Page {
     is_periodic: bool,
     has_movable_start: bool,
     condition: Condition,
-    /// Since when it is in this condition, as HTML.
+    /// Time since which the task has been paused or failing, as HTML.
     since: Html,
     pause_note: String,
     under_way: Vec<RunRow>,
@@ -63,7 +63,7 @@ struct Page {
     last: Option<RunRow>,
     description: Html,
     action: String,
-    /// Its main policies, by their labels in the form.
+    /// The task's main policies, as pairs of label and value. The labels match those in the task editor.
     policies: Vec<(&'static str, String)>,
     zone: String,
     lines: Vec<String>,
@@ -77,11 +77,11 @@ struct Page {
     revisions: Vec<(Html, v1::Revision)>,
 }
 
-/// A run or a line of the ledger.
+/// A row in the task's history table. It shows a run, or a ledger line (a record of an event such as a missed start).
 struct HistoryLine {
     /// Due time. For a ledger line that covers several starts, the time of the last start.
     due: i64,
-    /// The run as HTML, or what happened instead.
+    /// Link to the run, as HTML. For a ledger line that covers several starts, this is the number of starts.
     run: Html,
     row: RunRow,
 }
@@ -121,7 +121,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         action: describe_action(&task),
         policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
         zone: clock.name.clone(),
-        // Skip the first line: the page already shows the name, the schedule and the state.
+        // Skip the first line of the explanation, because the page already shows the task's name, schedule and state.
         lines: lines.into_iter().skip(1).collect(),
         durations: draw_durations(&marks, clock),
         next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
@@ -138,7 +138,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     PageContent::new(&page.task.name, &page)
 }
 
-/// Returns what a task does: the script of a shell, or the action in one line.
+/// Describes a task's action. If the action runs a shell script, returns the script. Otherwise returns a one-line summary.
 fn describe_action(task: &v1::Task) -> String {
     let Some(action) = task.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()) else {
         return String::new();
@@ -156,7 +156,7 @@ fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
     format!("created {at}{by}, generation {}", task.generation)
 }
 
-/// Returns the next occurrences.
+/// Returns the task's upcoming start times.
 async fn fetch_upcoming(request: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, Problem> {
     let now = request.clock.now;
     let call = v1::TimelineRequest {
@@ -173,7 +173,7 @@ async fn fetch_upcoming(request: &PageRequest, task: &v1::Task) -> Result<Vec<i6
     Ok(next_start(task).into_iter().collect())
 }
 
-/// Returns the effect of the next clock changes on the schedule.
+/// Describes how upcoming daylight saving changes affect the task's schedule.
 fn describe_daylight_saving_effects(request: &PageRequest, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = decode_task_spec(task)?;
@@ -186,7 +186,7 @@ fn describe_daylight_saving_effects(request: &PageRequest, task: &v1::Task) -> V
     catch_panic(changes).flatten().unwrap_or_default()
 }
 
-/// Returns the occurrences for the chart of durations, oldest first.
+/// Returns the marks for the chart of run durations, oldest first. A mark stands for a run, or for missed or skipped starts.
 fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::LedgerLine]) -> Vec<Occurrence> {
     let clock = &request.clock;
     let mut marks = Vec::with_capacity(runs.len());
@@ -222,7 +222,7 @@ fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledg
     marks
 }
 
-/// Returns runs and lines as one list, newest first.
+/// Merges runs and ledger lines into one list, newest first.
 fn build_history(request: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
     let of_run = |run: &v1::Run| {
         let row = RunRow::new(request, run);

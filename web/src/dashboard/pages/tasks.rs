@@ -16,7 +16,7 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The query parameter that the tabs set.
+/// Name of the query parameter that holds the selected filter tab.
 const FILTER_FIELD: &str = "show";
 /// Value and label of each tab. The node has an index for each of these filters.
 const FILTER_TABS: [(&str, &str); 9] = [
@@ -40,7 +40,7 @@ struct Page {
     namespaces: BTreeSet<String>,
     sorting: Sorting,
     count: String,
-    /// Number of tasks in each condition, if all tasks of the list were read.
+    /// Number of tasks in each condition, such as failing or paused. Empty if only a part of the list was read.
     conditions: BTreeMap<Condition, usize>,
     filter: String,
     rows: Vec<TaskRow>,
@@ -92,7 +92,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         },
         conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
         sorting,
-        // An action on all matching tasks must not include tasks that are newer than this page.
+        // Add the current time to the filter, so that an action on all matching tasks skips tasks that are newer than this page.
         filter: fields.with("cursor", "").with("before", &request.clock.now.to_string()).to_query(),
         rows,
         has_exact_count: all.is_some(),
@@ -121,7 +121,7 @@ fn count_conditions(tasks: &[v1::Task]) -> BTreeMap<Condition, usize> {
     counts
 }
 
-/// Returns how many tasks there are on all pages, if the cluster counts them.
+/// Returns the number of matching tasks across all pages. Returns `None` if the cluster's status has no count for this filter.
 fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
     if status.counts_hidden || fields.has("q") || fields.has("namespace") {
         return None;

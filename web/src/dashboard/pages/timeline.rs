@@ -1,4 +1,4 @@
-//! Past and future runs in a range of time: all tasks on one scale.
+//! The timeline page. It shows the past and future runs of all tasks on a shared time axis.
 
 use crate::dashboard::components::{
     charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket},
@@ -16,11 +16,11 @@ use sched_proto::v1;
 use std::collections::BTreeMap;
 
 const HOUR_MS: i64 = 3_600_000;
-/// How far back the timeline begins if the URL names no range. It then covers a day, with now in the middle.
+/// How far in the past the timeline begins if the URL specifies no range. The timeline then covers one day, centred on the current time.
 const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
-/// Tasks that are shown; those with failures come first when there are more.
+/// Maximum number of tasks shown. If there are more, tasks with failures take priority.
 const ROWS_MAX: u32 = 100;
-/// Starts that are later than this stand out in the table.
+/// The lateness table highlights start delays above this threshold.
 const LATE_THRESHOLD_MS: u64 = 1000;
 
 #[derive(Template)]
@@ -43,12 +43,12 @@ struct Row {
     id: u64,
     name: String,
     link: String,
-    /// The chart in words.
+    /// Text summary of the chart.
     text: String,
     chart: String,
 }
 
-/// Lateness of the hours of a day.
+/// One day in the lateness table, which shows for each hour how late runs started.
 struct DayLateness {
     name: String,
     hours: Vec<HourLateness>,
@@ -137,7 +137,7 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     }
 }
 
-/// Returns links to other ranges.
+/// Returns links to other time ranges, such as the last 24 hours.
 fn range_links(request: &PageRequest, range: Range) -> String {
     let (fields, now) = (&request.query, request.clock.now);
     let to = |name: &str, from: i64, to: i64| {
@@ -156,7 +156,7 @@ fn range_links(request: &PageRequest, range: Range) -> String {
     .join(" ")
 }
 
-/// Returns the beginning and end of the current night, or of the next one during the day.
+/// Returns the start and end of the current night (18:00 to 08:00). During the day, returns the coming night.
 fn night_range(clock: &ViewerClock) -> (i64, i64) {
     let at = |unix_ms: i64, time: &str| {
         let day = clock.format_with(unix_ms, "%Y-%m-%d");

@@ -1,5 +1,5 @@
-//! The form that starts a run with parameters. It is a dialog on the page of the task, and a page of its own after a mistake and for
-//! "Run again". The node checks the values.
+//! The form that starts a run with parameters. Normally it is a dialog on the task's page. It is shown as a separate page after an input
+//! error, and for "Run again". The node checks the values.
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -17,7 +17,7 @@ use sched_core::call::Call;
 use sched_proto::show::format_run_id;
 use sched_proto::v1;
 
-/// Shows the form, with the values of the run that the link names as `like`.
+/// Shows the form. If the query parameter `like` names an earlier run, the form is prefilled with that run's parameters.
 pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
     request.access.check_call(Call::Trigger, None)?;
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
@@ -29,7 +29,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     PageContent::new(&form.title, &form)
 }
 
-/// Creates the run and leads to it, or shows the form again.
+/// Creates the run and redirects to its page. If that fails, shows the form again with the error.
 pub(crate) async fn submit(
     request: &PageRequest,
     fields: &Fields,
@@ -39,8 +39,8 @@ pub(crate) async fn submit(
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let params = read_values(&task, fields);
     let mut form = RunForm::new(request, &task, &params);
-    // The request key includes the values. The browser's back button restores a form with the same key, and other values must start a new
-    // run.
+    // Include the parameter values in the request key. The browser's back button restores a form with its old key, and submitting that form
+    // with different values must still start a new run.
     let values = params.iter().map(|param| (&param.key, &param.value));
     let step_key = key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
     let call = v1::TriggerRequest { request: step_key, task: task_ref_by_id(task.id), params };

@@ -1,4 +1,4 @@
-//! The workers, each with the runs that it has and those that it had last.
+//! The page that lists workers, with each worker's current and most recent runs.
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -33,13 +33,13 @@ struct WorkerCard {
     worker: v1::Worker,
     state: &'static str,
     kind: &'static str,
-    /// Time since its last heartbeat.
+    /// Time since the worker's last heartbeat.
     contact: String,
     drained_since: Html,
     runs: Vec<RunRow>,
-    /// Link to the runs that are not named, as HTML.
+    /// Link to the worker's current runs that do not fit on the card, as HTML.
     other_runs: Html,
-    /// The newest ended run of each of its tasks.
+    /// Runs that recently ended on this worker. Only the newest run of each task is listed.
     ended: Vec<RunRow>,
     history: String,
 }

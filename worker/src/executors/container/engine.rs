@@ -20,15 +20,15 @@ use tokio::time::{Instant, sleep};
 
 /// Timeout of a request. On a busy machine, an engine needs seconds to create a container.
 const RESPONSE_TIMEOUT_S: u64 = 60;
-/// Pause before an engine is asked again.
+/// Delay before a request to the container engine is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a request is retried while the engine does not respond.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why an engine has not done something.
+/// Why a request to the container engine failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum EngineError {
-    /// This worker has no engine.
+    /// This worker has no container engine.
     #[error("{0}")]
     Absent(&'static str),
     /// The engine rejected the request, with this message.
@@ -55,18 +55,18 @@ pub(super) struct ContainerInfo {
     pub(super) id: String,
     pub(super) state: State,
     pub(super) labels: HashMap<String, String>,
-    /// Its environment.
+    /// The container's environment variables, as `NAME=value`.
     pub(super) env: Vec<String>,
 }
 
 /// The state of a container.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
-    /// It has not started. The engines also report this state if the container's program is missing.
+    /// The container has not started. The engines also report this state if the container's program is missing.
     Created,
-    /// It runs.
+    /// The container is running.
     Running,
-    /// It has ended.
+    /// The container has exited.
     Ended {
         code: i32,
         /// Whether a process was killed because there was no memory left.
@@ -106,7 +106,7 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// Returns the engine with this socket.
+    /// Creates a client for the engine that listens on `socket`.
     pub(super) fn connect(socket: &Path) -> Result<Self, EngineError> {
         let path =
             socket.to_str().ok_or_else(|| EngineError::Refused("the path of its socket is not UTF-8".to_owned()))?;
@@ -116,7 +116,7 @@ impl Engine {
         })
     }
 
-    /// Whether the machine has an image.
+    /// Returns whether `image` is already present on this machine.
     pub(super) async fn has_image(&self, image: &str) -> Result<bool, EngineError> {
         let give_up = Instant::now() + RETRY_TIMEOUT;
         loop {
@@ -133,7 +133,7 @@ impl Engine {
         }
     }
 
-    /// Gets an image from its registry, with the login of this process's user.
+    /// Pulls an image from its registry. Uses the credentials that `docker login` has stored for this process's user.
     pub(super) async fn pull(&self, image: &str) -> Result<(), EngineError> {
         let options = CreateImageOptionsBuilder::default().from_image(&with_default_tag(image)).build();
         let mut progress = pin!(self.docker.create_image(Some(options), None, credentials(image)));
@@ -143,7 +143,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Describes a container by its name or id, if it exists.
+    /// Looks up a container by name or id. Returns `None` if it does not exist.
     pub(super) async fn inspect(&self, container: &str) -> Result<Option<ContainerInfo>, EngineError> {
         match self.docker.inspect_container(container, None).await {
             Ok(found) => Ok(Some(ContainerInfo::from_inspect_response(found))),
@@ -153,8 +153,8 @@ impl Engine {
         }
     }
 
-    /// Creates a container, and returns its id. If one with this name and these labels exists, an earlier request has succeeded and only
-    /// its response was lost.
+    /// Creates a container, and returns its id. If a container with the same name and labels already exists, returns that container's id,
+    /// because an earlier request succeeded and only its response was lost.
     pub(super) async fn create(&self, name: &str, body: &ContainerCreateBody) -> Result<String, EngineError> {
         let give_up = Instant::now() + RETRY_TIMEOUT;
         loop {
@@ -174,7 +174,7 @@ impl Engine {
     }
 
     /// Starts a container. The request is never repeated, because that would rerun a container that has already ended. Returns `false` if
-    /// it is unknown whether the container has started or still will.
+    /// the outcome is unknown: the container may have started, or may still start.
     pub(super) async fn start(&self, id: &str) -> Result<bool, EngineError> {
         let problem = match self.docker.start_container(id, None).await {
             Ok(()) => return Ok(true),
@@ -196,11 +196,12 @@ impl Engine {
         }
     }
 
-    /// Waits until a container has ended, also while the engine is restarted. `None`: it was removed.
+    /// Waits until a container has exited, even across a restart of the engine. Returns its final state, or `None` if the container was
+    /// removed.
     pub(super) async fn wait_for_exit(&self, id: &str) -> Option<State> {
         loop {
             {
-                // Docker and Podman respond differently, so ignore the response and inspect the container afterwards.
+                // Docker and Podman respond differently to a wait request, so ignore the response and inspect the container afterwards.
                 let mut waiting = pin!(self.docker.wait_container(id, None));
                 while waiting.next().await.is_some() {}
             }
@@ -212,7 +213,7 @@ impl Engine {
         }
     }
 
-    /// Asks a container to end, and kills it after the grace. When it returns, no process of it is left.
+    /// Asks a container to stop, and kills it if it still runs after `grace`. Returns once all the container's processes are gone.
     pub(super) async fn stop(&self, id: &str, grace: Duration) {
         let seconds = i32::try_from(grace.as_secs()).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::default().t(seconds).build();
@@ -227,7 +228,8 @@ impl Engine {
         }
     }
 
-    /// Removes a container with its anonymous volumes, killing it if it runs. A start that is still under way fails after that.
+    /// Removes a container with its anonymous volumes, killing it if it runs. If the engine is still processing a request to start the
+    /// container, that request then fails.
     pub(super) async fn remove(&self, container: &str) -> Result<(), EngineError> {
         let give_up = Instant::now() + RETRY_TIMEOUT;
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
@@ -245,13 +247,13 @@ impl Engine {
     }
 }
 
-/// Whether a container is the one that was to be created.
+/// Whether the existing container `found` has all the labels in `body`, which shows that it was created from that request.
 fn labels_match(body: &ContainerCreateBody, found: &ContainerInfo) -> bool {
     let mut labels = body.labels.iter().flatten();
     labels.all(|(name, value)| found.labels.get(name) == Some(value))
 }
 
-/// Adds the default tag. Without one, Docker gets all tags of an image.
+/// Appends `:latest` if the image name has no tag or digest. Otherwise Docker would pull all tags of the image.
 fn with_default_tag(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     if last.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }

@@ -1,7 +1,8 @@
-//! The output of a container, from the log of its engine.
+//! Copies a container's output from the log that the container engine keeps.
 //!
-//! Both engines sometimes drop the end of a log that is followed. So it is read again after the end of the container, and what is new is
-//! appended. `attach` would not need that, but stops the container while its output is not read.
+//! Docker and Podman sometimes drop the last part of a log that is streamed with `follow`. So the log is read again after the container has
+//! exited, and any missing part is appended. The `attach` API does not have this problem, but it blocks the container whenever nobody reads
+//! its output.
 
 use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets, copy_log, copy_log_until};
 use crate::output::OutputWriter;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 
-/// Pause before a log that has ended too early is followed again.
+/// Delay before reconnecting if the log stream ends while the container is still running.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Copies the log of a container to the attempt's output, and remembers how much it has copied.
@@ -41,7 +42,7 @@ impl ContainerLogCopier {
         .await
     }
 
-    /// Writes what is new in the log.
+    /// Copies the part of the log that has not been copied yet.
     pub(super) async fn copy_remaining(&mut self, docker: &Docker, id: &str, output: &mut OutputWriter) {
         copy_log(output, |parts| async move { self.read(docker, id, false, &parts).await }).await;
     }
@@ -51,7 +52,8 @@ impl ContainerLogCopier {
         let mut seen = [0; OUTPUT_STREAM_COUNT];
         let mut log = pin!(docker.logs(id, Some(options)));
         while let Some(Ok(part)) = log.next().await {
-            // Reserve space before the part is counted as written, because this future may be cancelled while it waits.
+            // Reserve a slot in the channel before counting the chunk as written. Otherwise the chunk would be lost if this future were
+            // cancelled while it waits for the slot.
             let Ok(place) = parts.reserve().await else { return };
             let stream = usize::from(matches!(part, LogOutput::StdErr { .. }));
             let new = self.written.skip_written(stream, &mut seen, part.as_ref());

@@ -1,4 +1,4 @@
-//! Logins of registries, from the file that `docker login` writes for this process's user.
+//! Reads credentials for image registries from the file that `docker login` writes for this process's user.
 
 use bollard::auth::DockerCredentials;
 use data_encoding::BASE64;
@@ -6,7 +6,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Docker's own name of its registry.
+/// The key under which Docker's `config.json` stores the credentials for Docker Hub.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
 #[derive(Deserialize)]
@@ -20,7 +20,7 @@ struct Login {
     auth: String,
 }
 
-/// Returns the login for an image's registry, if there is one. Logins that are stored by another program are not found.
+/// Returns the stored credentials for an image's registry, if any. Does not find credentials that an external credential helper stores.
 pub(super) fn credentials(image: &str) -> Option<DockerCredentials> {
     let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
     let folder = folder.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;

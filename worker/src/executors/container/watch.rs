@@ -1,4 +1,4 @@
-//! The supervisor of a container, which ends it if the worker cannot.
+//! Manages a container's supervisor: a separate process that stops the container if the worker cannot.
 
 use crate::detached::{AttemptRecord, DetachedAttempts};
 use crate::supervisor_client::{Lease, SupervisorManager};
@@ -12,19 +12,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::task::spawn_blocking;
 
-/// Keeps a supervisor for a container, until it is [released](Self::release).
+/// Keeps a supervisor process running for a container, until the supervisor is [released](Self::release).
 pub(super) struct ContainerSupervision<'a> {
     outside: &'a DetachedAttempts,
     supervision: &'a SupervisorManager,
     job: &'a Job,
     file: Arc<AttemptFile>,
     spec: ContainerSpec,
-    /// Whether the container has had a supervisor. From then on, one that dies is replaced.
+    /// Whether supervision of the container has begun. While this is set, a supervisor that dies is replaced.
     has_begun: AtomicBool,
 }
 
 impl<'a> ContainerSupervision<'a> {
-    /// Returns the supervision of a container, or `None` if neither a lease nor a time limit ends it.
+    /// Prepares the supervision of a container. Returns `None` if there is neither a lease nor a time limit to enforce.
     pub(super) fn new(
         outside: &'a DetachedAttempts,
         supervision: &'a SupervisorManager,
@@ -33,7 +33,8 @@ impl<'a> ContainerSupervision<'a> {
         container: &str,
     ) -> Option<Self> {
         let job = &record.job;
-        // Without contact to a leader so far, count from the attempt's start. The supervisor reads renewals from the attempt file.
+        // If the worker has not heard from a leader yet, the lease counts from the attempt's start. The supervisor reads later renewals
+        // from the attempt file.
         let lease = Lease { since: record.started.boot, length: job.lease };
         let spec = ContainerSpec {
             engine: engine.to_owned(),
@@ -53,7 +54,7 @@ impl<'a> ContainerSupervision<'a> {
         })
     }
 
-    /// Starts the supervisor, unless there is one.
+    /// Starts the container's supervisor, unless it is already running.
     pub(super) fn ensure_supervisor(&self) -> io::Result<()> {
         self.has_begun.store(true, Ordering::Relaxed);
         match self.outside.reopen_locked_file(self.job.token)? {
@@ -62,7 +63,8 @@ impl<'a> ContainerSupervision<'a> {
         }
     }
 
-    /// Passes on each contact with the leader, and replaces a supervisor that has died. Never returns.
+    /// Renews the container's lease by writing the time of each contact with the leader to the attempt file. Also replaces the supervisor
+    /// if it has died. Never returns.
     pub(super) async fn keep_renewing_lease<T>(&self) -> T {
         let mut leases = self.supervision.watch_lease();
         leases.mark_changed();

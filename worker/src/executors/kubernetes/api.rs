@@ -1,4 +1,5 @@
-//! The API of Kubernetes, as far as a Job needs it. Objects stay JSON, so that fields of newer releases are passed on.
+//! A client for the parts of the Kubernetes API that running a Job needs. Objects are kept as untyped JSON, so that fields from newer
+//! Kubernetes releases are preserved.
 
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
@@ -14,12 +15,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a response. Real objects are smaller: etcd stores at most 1.5 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Why the API has not done something.
+/// Why a request to the Kubernetes API failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ApiError {
     /// There is no such object.
     Missing,
-    /// There is an object with this name.
+    /// An object with this name already exists.
     Exists,
     /// The API rejected the request, with this message.
     Refused(String),
@@ -52,7 +53,7 @@ pub(super) async fn connect() -> Result<Client, String> {
     })
 }
 
-/// A namespace of Kubernetes.
+/// A Kubernetes API client for one namespace.
 #[derive(Clone)]
 pub struct Api {
     pub(super) client: Client,
@@ -60,10 +61,10 @@ pub struct Api {
 }
 
 impl Api {
-    /// Returns the namespace of this pod, with the rights of its service account.
+    /// Returns a client for the namespace of the pod in which this process runs. The client uses the pod's service account.
     ///
     /// # Errors
-    /// This process has no service account.
+    /// Fails if this process has no service account.
     pub fn in_cluster() -> Result<Self, String> {
         let config = Config::incluster().map_err(|e| format_error_chain(&e))?;
         let namespace = config.default_namespace.clone();
@@ -83,7 +84,8 @@ impl Api {
         format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 
-    /// Creates a Job, and returns it as it is stored. By default, Kubernetes would drop a misspelt field.
+    /// Creates a Job, and returns it as Kubernetes has stored it. Requests strict validation, because Kubernetes would otherwise drop a
+    /// misspelt field.
     pub(super) async fn create(&self, job: &Value) -> Result<Value, ApiError> {
         let path = format!("{}?fieldValidation=Strict", self.jobs_path());
         match self.call(Method::POST, path, job.to_string()).await {
@@ -97,7 +99,7 @@ impl Api {
         self.call(Method::GET, format!("{}/{name}", self.jobs_path()), String::new()).await
     }
 
-    /// Deletes a Job, once its pods are gone.
+    /// Requests the deletion of a Job. Kubernetes removes the Job only after its pods are gone.
     pub(super) async fn delete(&self, name: &str) -> Result<(), ApiError> {
         let options = r#"{"apiVersion":"v1","kind":"DeleteOptions","propagationPolicy":"Foreground"}"#;
         let path = format!("{}/{name}", self.jobs_path());
@@ -138,7 +140,7 @@ impl Api {
     /// Sends a request, and returns the object in the response.
     ///
     /// # Errors
-    /// Kubernetes rejects the request, or does not respond.
+    /// Fails if Kubernetes rejects the request, or does not respond.
     pub async fn call(&self, method: Method, path: String, body: String) -> Result<Value, ApiError> {
         let response = self.send(method, path, body).await?;
         let status = response.status();

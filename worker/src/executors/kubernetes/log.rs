@@ -1,4 +1,5 @@
-//! The output of a Job: the log of its pod's first container. The log is deleted with the pod, so it is copied while it grows.
+//! Copies a Kubernetes Job's output, which is the log of the first container in the Job's pod. Kubernetes deletes the log together with the
+//! pod, so the worker copies the log as it is written.
 
 use super::api::Api;
 use super::pod::{container_state, first_failed_container, main_container};
@@ -20,7 +21,7 @@ pub(super) struct PodLogCopier {
 }
 
 impl PodLogCopier {
-    /// Copies the log of a Job as it grows until `end` completes, and returns the result of `end`.
+    /// Keeps copying new output from a Kubernetes Job's log until the future `end` completes. Returns the result of `end`.
     pub(super) async fn follow<T>(
         &mut self,
         api: &Api,
@@ -41,7 +42,8 @@ impl PodLogCopier {
         .await
     }
 
-    /// Writes what is new in the log of a pod that has ended, and the log of another container that has failed.
+    /// Copies the rest of the main container's log after the pod has ended. If another container in the pod has failed, appends its log
+    /// too.
     pub(super) async fn copy_remaining(&mut self, api: &Api, pod: &Value, output: &mut OutputWriter) {
         copy_log(output, |parts| async move {
             let main = main_container(pod);
@@ -61,7 +63,8 @@ impl PodLogCopier {
         let mut seen = [0; OUTPUT_STREAM_COUNT];
         while let Some(Ok(frame)) = log.frame().await {
             let part = frame.into_data().unwrap_or_default();
-            // Reserve space before the part is counted as written, because this future may be cancelled while it waits.
+            // Reserve a slot in the channel before counting the chunk as written. Otherwise the chunk would be lost if this future were
+            // cancelled while it waits for the slot.
             let Ok(place) = parts.reserve().await else { return };
             let new = self.written.skip_written(0, &mut seen, &part);
             if !new.is_empty() {

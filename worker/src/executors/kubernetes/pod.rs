@@ -1,10 +1,10 @@
-//! What the status of a pod says: why it does not start, and why it has failed.
+//! Interprets a pod's status, to explain why the pod does not start or why it has failed.
 
 use super::api::Api;
 use serde_json::Value;
 use std::time::Duration;
 
-/// How long a pod may fail to start before its try fails. Kubernetes itself would go on for ever.
+/// If a pod keeps failing to start for this long, the run's current try fails. Kubernetes itself would retry for ever.
 const START_ERROR_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long a pod may wait for a node, or for its images.
 pub(super) const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(60 * 60);
@@ -14,9 +14,9 @@ pub(super) const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 pub(super) enum WaitReason {
     /// Nothing is wrong so far: the pod is being created.
     Usual,
-    /// A queue has suspended the Job.
+    /// A queueing controller in Kubernetes has suspended the Job.
     Suspended,
-    /// No node has a place for the pod.
+    /// Kubernetes cannot schedule the pod on any node.
     Unscheduled(String),
     /// Kubernetes has failed to create or start the pod.
     Error(String),
@@ -29,7 +29,7 @@ impl WaitReason {
             return Some(Self::Suspended);
         }
         match pod.map_or(Some(Self::Usual), Self::from_pod) {
-            // Refused pods and missing volumes show only in events.
+            // Check the newest event, because Kubernetes reports rejected pods and missing volumes only in events.
             Some(Self::Usual) => {
                 let event = api.last_event(pod.unwrap_or(job)).await.unwrap_or_default();
                 Some(if event["type"] == "Warning" { Self::Error(format_reason(&event)) } else { Self::Usual })
@@ -44,10 +44,11 @@ impl WaitReason {
             return Some(Self::Unscheduled(format_reason(condition)));
         }
         let states = || container_statuses(pod).map(|status| &status["state"]);
-        // A stuck container counts even while others run, because the Job ends only when all have ended.
+        // Report a container that cannot start even if other containers are running, because the Job ends only when all its containers have
+        // ended.
         let is_stuck = |waiting: &&Value| {
             let reason = waiting["reason"].as_str();
-            // A crashing sidecar does not count: the other containers keep working.
+            // A crashing sidecar does not count as stuck, because the other containers keep working.
             let is_sidecar = reason == Some("CrashLoopBackOff") && pod["status"]["phase"] == "Running";
             !is_sidecar && !matches!(reason, None | Some("ContainerCreating" | "PodInitializing"))
         };
@@ -58,7 +59,7 @@ impl WaitReason {
         is_pending.then_some(Self::Usual)
     }
 
-    /// Returns how long a Job may wait for this reason.
+    /// Returns how long a Job may be held up by this cause.
     pub(super) fn timeout(&self) -> Duration {
         match self {
             Self::Suspended => Duration::MAX,
@@ -67,7 +68,7 @@ impl WaitReason {
         }
     }
 
-    /// Returns the reason, for people.
+    /// Returns the reason as human-readable text.
     pub(super) fn reason(&self) -> &str {
         match self {
             Self::Usual => "it is being created",
@@ -81,13 +82,14 @@ fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Returns the status of each container, init containers first. Kubernetes sorts the others by name, not as the template has them.
+/// Returns the status of each container, init containers first. Kubernetes lists the regular containers by name, not in the order of the
+/// template.
 fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
     json_array_items(&pod["status"]["initContainerStatuses"])
         .chain(json_array_items(&pod["status"]["containerStatuses"]))
 }
 
-/// Returns reason and message of a condition, an event or a state.
+/// Formats a Kubernetes condition, event or container state as `reason: message`.
 pub(super) fn format_reason(object: &Value) -> String {
     let parts = [&object["reason"], &object["message"]].into_iter();
     parts.filter_map(Value::as_str).collect::<Vec<_>>().join(": ")
@@ -109,11 +111,11 @@ pub(super) fn container_state<'a>(pod: &'a Value, container: &str) -> &'a Value 
 pub(super) struct FailedContainer<'a> {
     pub(super) name: &'a str,
     pub(super) code: i32,
-    /// Description of the failure. It names the container, unless that is the main one.
+    /// Description of the failure. It includes the container's name, except for the main container.
     pub(super) reason: String,
 }
 
-/// Returns the first container of the template that has failed. Sidecars do not count: Kubernetes ends them.
+/// Returns the first failed container, in the order of the pod's spec. Ignores sidecars, because Kubernetes itself terminates them.
 pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>> {
     let init =
         json_array_items(&pod["spec"]["initContainers"]).filter(|container| container["restartPolicy"] != "Always");
@@ -134,7 +136,7 @@ pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>>
     })
 }
 
-/// Returns why Kubernetes has ended a pod, if it has: eviction, preemption, or a deadline.
+/// If Kubernetes itself terminated the pod, returns the reason: eviction, preemption, or a deadline.
 pub(super) fn disruption_reason(pod: &Value) -> Option<String> {
     let status = &pod["status"];
     let is_disruption = |condition: &&Value| condition["type"] == "DisruptionTarget" && condition["status"] == "True";

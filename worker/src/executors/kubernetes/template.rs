@@ -1,4 +1,4 @@
-//! From the template of a task to the Job that Kubernetes gets.
+//! Builds the Kubernetes Job from the Job template in a task.
 
 use super::pod::SCHEDULING_TIMEOUT;
 use crate::executors::command::{run_identity_env_vars, trace_variable};
@@ -6,18 +6,21 @@ use crate::wire::Job;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-/// Names of labels: the cluster's id, the run, and which try of it this is.
+/// Names of the labels on each Job and its pod. They hold the cluster's id, the run's id, and the try number.
 const LABELS: [&str; 3] = ["sched.cluster", "sched.run", "sched.try"];
-/// Minimum and default time for which an ended Job is kept, in seconds. While it exists, a delayed request cannot create it again.
+/// Minimum and default time for which Kubernetes keeps an ended Job, in seconds. As long as the Job exists, a delayed request cannot create
+/// it a second time.
 const FINISHED_JOB_TTL_S: (u64, u64) = (600, 3600);
-/// Fields of a Job that have no meaning with one pod that is never replaced, or belong to the Job that the template was copied from.
+/// Fields that are removed from the Job template. Some are meaningless for a single pod that is never replaced. The rest refer to the
+/// original Job, if the template was copied from an existing Job.
 const REMOVED_FIELDS: [&str; 6] =
     ["podFailurePolicy", "backoffLimitPerIndex", "maxFailedIndexes", "selector", "manualSelector", "managedBy"];
-/// Labels of the pods of another Job, in a template that was copied from it.
+/// Labels that Kubernetes adds to a Job's pods. They are removed from the template, because in a copied template they refer to the original
+/// Job.
 const CONTROLLER_LABELS: [&str; 4] =
     ["controller-uid", "job-name", "batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name"];
 
-/// Returns the name of the Job for a try of a run. Every worker that has the try uses the same one.
+/// Returns the name of the Job for one try of a run. All workers compute the same name for the same try.
 pub(super) fn job_name(cluster: &str, job: &Job) -> String {
     let cluster = cluster.get(..8).unwrap_or(cluster);
     let run = job.run;
@@ -30,13 +33,13 @@ fn labels(cluster: &str, job: &Job) -> [(&'static str, String); 3] {
     [(of_cluster, cluster.to_owned()), (of_run, run), (of_try, job.try_number.to_string())]
 }
 
-/// Whether a Job is the one for this try.
+/// Whether the labels on the Kubernetes Job `found` match this cluster, run and try.
 pub(super) fn labels_match(cluster: &str, job: &Job, found: &Value) -> bool {
     let known = &found["metadata"]["labels"];
     labels(cluster, job).iter().all(|(name, value)| known[*name] == value.as_str())
 }
 
-/// Returns a part of an object, which is created if it is missing.
+/// Returns the nested JSON object at `path`, and creates any missing objects on the way.
 fn ensure_object_at<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
     if !object.is_object() {
         *object = json!({});
@@ -47,7 +50,8 @@ fn ensure_object_at<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<Str
     }
 }
 
-/// Returns the Job. Whatever the template says, it has one pod, which is never replaced: the scheduler does the retries.
+/// Builds the Kubernetes Job from the template. The Job always has exactly one pod, which is never replaced, because this scheduler handles
+/// retries itself.
 pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     let given = &template["metadata"];
     let mut object = json!({
@@ -66,7 +70,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
         "parallelism": 1,
         "completions": 1,
         "backoffLimit": 0,
-        // By default, a pod that was deleted or evicted is replaced at once.
+        // Without this policy, Kubernetes would immediately replace a pod that was deleted or evicted.
         "podReplacementPolicy": "Failed",
         "suspend": false,
         "ttlSecondsAfterFinished": kept.map_or(FINISHED_JOB_TTL_S.1, |kept| kept.max(FINISHED_JOB_TTL_S.0)),
@@ -96,13 +100,15 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     object
 }
 
-/// Tells a container which run it is. The attempt is not part of it: another worker can take over the Job.
+/// Adds the environment variables that identify the run to a container. Leaves out the `SCHED_ATTEMPT*` variables, because another worker
+/// can take over the Job under a new attempt.
 fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
     let is_of_run = |name: &str| !name.starts_with("SCHED_ATTEMPT");
     let mut own = container["env"].as_array().into_iter().flatten();
     let trace = trace_variable(job).filter(|(name, _)| !own.any(|variable| variable["name"] == name.as_str()));
     let identity = run_identity_env_vars(job).into_iter().filter(|(name, _)| is_of_run(name)).chain(trace);
-    // Kubernetes would replace `$(NAME)` in a parameter by another variable, which may hold a secret. It reads `$$` as `$`.
+    // Escape `$` as `$$`. Otherwise Kubernetes would expand `$(NAME)` in a parameter to the value of another variable, which may hold a
+    // secret.
     let variables = identity.map(|(name, value)| json!({ "name": name, "value": value.replace('$', "$$") }));
     match container["env"].as_array_mut() {
         Some(env) => env.extend(variables),

@@ -1,10 +1,12 @@
-//! Pings: a monitoring service hears that the scheduler works, and when runs start and end. It raises an alarm when it hears nothing.
+//! Pings tell an external monitoring service that the scheduler works, and when runs start and end. The service raises an alarm if the
+//! pings stop.
 //!
 //! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned, `URL` when it has finished, `URL/fail`
-//! when it has failed, each with the run's id as `rid`. The URL of the cluster itself (`--heartbeat-url` of the nodes) only gets `URL`,
-//! once a minute.
+//! when it has failed, each with the run's id as `rid`. The cluster's own URL (the nodes' `--heartbeat-url`) gets only a plain success
+//! ping, once a minute.
 //!
-//! A ping that is lost causes a false alarm, and never hides a real one. So nothing is stored, and a new leader continues with new events.
+//! A lost ping can cause a false alarm, but never hides a real failure. Pings are therefore not stored, and a new leader sends pings only
+//! for new events.
 
 mod signal;
 
@@ -26,7 +28,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
 /// Ping interval. Monitoring services accept no period below one minute.
 const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
-/// Time for a new leader to compare clocks and to start what became due before it led.
+/// Delay before a new leader's first ping. It gives the leader time to compare clocks and to start the tasks that became due before its
+/// term.
 const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +63,7 @@ async fn send_cluster_pings(term: &LeaderTerm) {
     }
 }
 
-/// Returns what keeps the scheduler from starting tasks, if anything does.
+/// Returns the reason why the scheduler is not starting tasks, or `None` if it is working.
 async fn unhealthy_reason(term: &LeaderTerm) -> Option<String> {
     let mut snapshot = health_snapshot::take(term, Some(term));
     snapshot.quorum_error = term.replica.confirm_leadership().await.err().map(|error| error.to_string());
@@ -79,11 +82,11 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
                     tracing::warn!(lost, term = term.number, "effects missed, some heartbeats of runs are lost");
                     false
                 }
-                // The replica has stopped, and this duty will be stopped soon.
+                // The replica has stopped, so just wait: this loop will soon be cancelled too.
                 Err(RecvError::Closed) => std::future::pending().await,
             },
             Some(sent) = in_flight.join_next() => {
-                // The task panicked. The other pings are still sent.
+                // An error means that the tokio task sending this ping panicked. Log it and continue with the other pings.
                 if let Err(error) = sent {
                     tracing::error!(%error, "heartbeat task failed");
                 }
@@ -93,20 +96,21 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
         if !has_changed {
             continue;
         }
-        // Pings to one URL go one after the other, because an end before its start would count as a new start.
+        // Send pings to the same URL one at a time, to keep their order. If a run's start ping arrived after its end ping, the service
+        // would count it as a new start.
         while let Some(((address, signal), permits)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
             let (shared, permits) = (term.shared.clone(), (permits, addresses.take(address)));
             in_flight.spawn(async move {
                 send_with_retry(&shared, &signal).await;
-                // Return the permits for the main loop to drop. If a URL became free while that loop searches the outbox, a later ping
-                // could overtake an earlier one.
+                // Return the permits, so that the main loop releases them. Releasing them here could unblock the URL while that loop is
+                // searching the outbox, and a later ping could then overtake an earlier one.
                 permits
             });
         }
     }
 }
 
-/// Adds the pings for committed effects, each with its URL. Returns whether there were any.
+/// Adds a ping to the outbox for each run start or end in `batch`. Returns whether the batch contained any such event.
 fn enqueue_pings(
     shared: &SharedNodeState,
     batch: &[LeaderHint],
@@ -131,7 +135,7 @@ fn enqueue_pings(
     Ok(view.is_some())
 }
 
-/// Sends a ping, several times if necessary.
+/// Sends a ping, and retries with increasing delays if it fails.
 async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
     let mut problem = String::new();
     for tries in 0..TRIES_MAX {
@@ -156,7 +160,7 @@ async fn post(signal: &MonitorPing) -> Result<(), String> {
     if let Some(rules) = &signal.rules {
         rules.check_host(address.host_str().unwrap_or_default()).map_err(|e| e.to_string())?;
     }
-    // The client dials only addresses that the rules allow, whatever the name resolves to.
+    // This client checks the resolved IP addresses too, and connects only if the rules allow them.
     let client = egress_client(&signal.egress_policy())?;
     let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
     let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;

@@ -14,15 +14,15 @@ use sched_core::{StorageFault, Timestamp};
 /// A ping to a monitoring service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct MonitorPing {
-    /// URL of the check.
+    /// Base URL of the check at the monitoring service.
     pub(super) url: String,
-    /// Last part of the path; empty for success.
+    /// Path segment appended to `url`, such as `start` or `fail`. It is empty for a success ping.
     pub(super) event: &'static str,
-    /// Content, which the service shows.
+    /// Request body, which the monitoring service displays.
     pub(super) text: String,
-    /// What it is about, for the log.
+    /// The run id, or `cluster`. It identifies the ping in log messages.
     pub(super) subject: String,
-    /// Tells the service which start belongs to which end.
+    /// UUID of the run, which lets the monitoring service pair a start ping with its end ping.
     run_id: Option<String>,
     /// Namespace of the task; empty for the cluster.
     pub(super) namespace: String,
@@ -31,7 +31,7 @@ pub(super) struct MonitorPing {
 }
 
 impl MonitorPing {
-    /// Returns the ping that the scheduler works.
+    /// Returns the periodic ping that tells the monitoring service that the scheduler works.
     pub(super) fn for_cluster(url: &str) -> Self {
         Self {
             url: url.to_owned(),
@@ -41,7 +41,7 @@ impl MonitorPing {
         }
     }
 
-    /// Returns the URL for this event, or `None` if that of the check is invalid.
+    /// Returns the full URL to request for this ping, or `None` if the base URL is invalid.
     pub(super) fn address(&self) -> Option<Url> {
         let mut address = Url::parse(&self.url).ok()?;
         if !self.event.is_empty() {
@@ -53,13 +53,14 @@ impl MonitorPing {
         Some(address)
     }
 
-    /// Returns the addresses that it may reach.
+    /// Returns the rule that limits which network addresses this ping may be sent to.
     pub(super) fn egress_policy(&self) -> EgressRule {
         self.rules.as_ref().map_or(EgressRule::PRIVATE, NamespaceRules::egress_rule)
     }
 }
 
-/// Returns the ping for the start or the end of a run. There is none if it or its task was deleted or has changed meanwhile.
+/// Returns the ping for the start or the end of a run. Returns `None` if the run or its task was deleted meanwhile, or has changed so that
+/// no ping is needed.
 pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<MonitorPing>, StorageFault> {
     let (Some(run), Some(status)) = (state::read_run(view, id)?, state::read_task_status(view, id.task)?) else {
         return Ok(None);
@@ -71,9 +72,10 @@ pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<O
         _ if !ended => "start",
         RunState::Finished => "",
         RunState::Failed => "fail",
-        // A cancelled run shows neither success nor failure. The service notes it, and goes on waiting for a success.
+        // A cancelled run is neither a success nor a failure. On a `log` ping, the monitoring service records the event and keeps waiting
+        // for a success.
         RunState::Terminated => "log",
-        // An operator has retried the run, and it will end again.
+        // The run is active again because an operator retried it. Send no ping until it ends again.
         _ => return Ok(None),
     };
     Ok(Some(MonitorPing {
@@ -96,7 +98,7 @@ fn describe_run(run: &Run) -> String {
     text
 }
 
-/// Returns a UUID of version 8 that depends only on the run and its round of tries.
+/// Returns a deterministic version 8 UUID for a run. `round` changes when an operator retries the run, so the retry gets a new UUID.
 fn run_uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
     let seed = format!("{run} {round} {scheduled_at}");
     let bits = TraceContext::new(seed.as_bytes(), false).trace;

@@ -1,4 +1,4 @@
-//! The URL and format of a receiver.
+//! The URL and message format of a notification receiver.
 
 use crate::auth::rules::check_recipient;
 use crate::keys::secrets::may_send_to;
@@ -14,15 +14,15 @@ use sched_core::task::{NotifyTarget, check_address, signing_secrets};
 use sched_core::text::MASK;
 
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
-/// Shorter parts of a URL are words such as `hooks`, not tokens.
+/// Minimum length at which a URL segment is masked as a possible token. Shorter segments are ordinary words such as `hooks`.
 const SECRET_PART_BYTES_MIN: usize = 8;
 
-/// A checked URL. It is a secret, so it has no `Debug`.
+/// A receiver's validated URL and message format. The type does not implement `Debug`, because the URL is secret.
 pub(crate) struct Endpoint {
     pub(crate) format: Format,
     /// Where requests go.
     pub(super) url: Url,
-    /// The part of the URL that belongs into the message: ntfy's topic, PagerDuty's routing key, or the recipient of a mail.
+    /// The part of the configured URL that is sent inside the message: the ntfy topic, the PagerDuty routing key, or the mail recipient.
     pub(super) recipient: String,
     /// Keys that sign a webhook.
     pub(super) secrets: Vec<Bytes>,
@@ -31,7 +31,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Checks a URL. Without a format, the URL decides.
+    /// Parses and validates a receiver's URL. If `format` is `None`, the format is guessed from the URL.
     pub(crate) fn parse(address: &str, format: Option<Format>) -> Result<Self, String> {
         check_address(address)?;
         let mut url = Url::parse(address).map_err(|error| format!("is not an address: {error}"))?;
@@ -49,7 +49,7 @@ impl Endpoint {
                 let (root, topic) =
                     parts.ok_or("does not end with a topic; expected for example https://ntfy.sh/my-topic")?;
                 topic.clone_into(&mut recipient);
-                // ntfy reads JSON only at its root.
+                // Remove the topic from the path, because ntfy accepts JSON messages only at its root URL.
                 url.set_path(&format!("{root}/"));
             }
             Format::PagerDuty => {
@@ -65,7 +65,8 @@ impl Endpoint {
         Ok(Self { format, url, recipient, secrets: Vec::new(), rules: NamespaceRules::default() })
     }
 
-    /// Checks a URL in a task. Only channels track incidents.
+    /// Parses a receiver URL that a task specifies directly. Rejects Alertmanager and PagerDuty, because they track incidents, which works
+    /// only through a channel.
     pub(crate) fn parse_own(address: &str) -> Result<Self, String> {
         let format = Url::parse(address).ok().map(|url| guess_format(&url));
         if format.is_some_and(Format::tracks_incidents) {
@@ -74,7 +75,7 @@ impl Endpoint {
         Self::parse(address, format)
     }
 
-    /// Finds the endpoint of a receiver. An operator has chosen the URL of a channel, so no rules of a namespace apply to it.
+    /// Looks up a receiver's endpoint. Namespace rules do not apply to a channel's URL, because an operator chose that URL.
     pub(super) fn resolve(
         shared: &SharedNodeState,
         view: &impl View,
@@ -100,7 +101,7 @@ impl Endpoint {
         }
     }
 
-    /// Loads the secrets of a namespace that the URL names for its signature.
+    /// Loads the secrets that sign webhook requests. The URL names these secrets, and they are looked up in `namespace`.
     pub(crate) fn with_secrets(
         mut self,
         shared: &SharedNodeState,
@@ -116,7 +117,7 @@ impl Endpoint {
         Ok(self)
     }
 
-    /// Returns the part of the URL that viewers may see.
+    /// Returns the part of the URL that users with the viewer role may see.
     pub(crate) fn destination(&self) -> String {
         match self.format {
             Format::Mail => format!("mailto:{}", self.recipient),
@@ -124,7 +125,8 @@ impl Endpoint {
         }
     }
 
-    /// Hides the URL in a response. Web servers repeat the path in their errors, and viewers read those.
+    /// Masks the secret parts of the URL in a response body. Web servers often echo the path in error messages, and users with the viewer
+    /// role can read these messages.
     pub(super) fn mask(&self, answer: &str) -> String {
         let (path, query) = (self.url.path(), self.url.query().unwrap_or_default());
         let whole = [path, query, self.url.username(), self.url.password().unwrap_or_default(), &self.recipient];

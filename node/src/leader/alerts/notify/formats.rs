@@ -1,4 +1,4 @@
-//! The body of a message in each [`Format`]. docs/reference/alerts.md has the sources of the limits.
+//! Builds the message body for each [`Format`]. `docs/reference/alerts.md` cites the sources for the size limits.
 
 use super::endpoint::Endpoint;
 use super::message::{Item, Message, Text, defuse, hash_to_id};
@@ -7,25 +7,27 @@ use sched_core::alerts::notice::Event;
 use sched_core::text::shortened_to;
 use serde_json::{Value, json};
 
-/// Lifetime of an alert that is not repeated. It is short, because Alertmanager never shortens it for an end in the future.
+/// How long Alertmanager keeps an alert active unless we send it again. The lifetime is short, because Alertmanager does not let us shorten
+/// it afterwards: it does not accept an earlier end time that is still in the future.
 const ALERT_LIFETIME_MS: i64 = 5 * 60_000;
-/// How far the end of an alert is dated back, in case Alertmanager's clock is behind.
+/// The end time of a closed alert is set this far in the past, in case Alertmanager's clock is behind.
 const ALERT_END_MARGIN_MS: i64 = 10_000;
 const SLACK_SECTION_CHARS_MAX: usize = 3000;
 const DISCORD_CONTENT_CHARS_MAX: usize = 2000;
 const TEAMS_BODY_BYTES_MAX: usize = 28_000;
-/// ntfy turns a message of 4,096 bytes into a file. A whole body below that also stays below its limit for JSON.
+/// ntfy turns a message of 4,096 bytes or more into an attachment. Applying this limit to the whole request body also satisfies ntfy's size
+/// limit for JSON.
 const NTFY_BODY_BYTES_MAX: usize = 4095;
 const PAGERDUTY_SUMMARY_BYTES_MAX: usize = 1024;
 const MAIL_SUBJECT_CHARS_MAX: usize = 150;
 
-/// What is sent.
+/// A formatted message, ready to send.
 pub(super) enum Body {
     Json(Value),
     Mail { subject: String, text: String },
 }
 
-/// Returns the number of notifications that one message can have.
+/// Returns the maximum number of notifications per message in this format.
 pub(super) fn items_max(format: Format) -> usize {
     match format {
         Format::PagerDuty => 1,
@@ -61,7 +63,7 @@ fn markdown(text: &Text) -> String {
     }
 }
 
-/// Returns the text for Slack, and for the chats that imitate it.
+/// Formats the message text for Slack and Slack-compatible chat services.
 fn slack_text(message: &Message, chars_max: usize) -> String {
     let write = |text: &Text| {
         let escaped = markdown(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -75,7 +77,7 @@ fn webhook(message: &Message) -> Value {
         [item] if matches!(item.notice.event, Event::End { .. }) => webhook_fields(item),
         items => json!({"event": "problems", "problems": items.iter().map(webhook_fields).collect::<Value>()}),
     };
-    // The URL may belong to a chat, of which Discord has the lowest limit.
+    // Add a `text` field in case the webhook belongs to a chat service. Use Discord's length limit, because it is the lowest.
     body["text"] = slack_text(message, DISCORD_CONTENT_CHARS_MAX).into();
     body
 }
@@ -111,7 +113,8 @@ fn webhook_fields(item: &Item) -> Value {
     fields
 }
 
-/// Slack shows the block, in which `verbatim` keeps host names from becoming links. Mattermost shows `text`.
+/// Builds the body for Slack and Mattermost. The message appears twice, because Slack displays `blocks` and Mattermost displays `text`.
+/// `verbatim` stops Slack from turning host names into links.
 fn slack(message: &Message) -> Value {
     let text = slack_text(message, SLACK_SECTION_CHARS_MAX);
     let section = json!({"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": true}});
@@ -169,7 +172,7 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
         return None;
     };
     let ends_at = message.now.plus_millis(if item.is_closed() { -ALERT_END_MARGIN_MS } else { ALERT_LIFETIME_MS });
-    // Alertmanager's templates pass text on to Slack without escaping it, so break Slack's mentions.
+    // Insert a space into `<!` to disable Slack mentions, because Alertmanager's templates forward this text to Slack unescaped.
     let annotation = |text: &str| defuse(text).replace("<!", "< !");
     Some(json!({
         "labels": {

@@ -1,6 +1,7 @@
-//! Lanes keep notifications in order, and gather them into messages.
+//! A lane is a queue of notifications for one receiver. It keeps them in order and batches them into messages.
 //!
-//! A lane has one message under way at a time, through all its attempts. So the end of a problem never overtakes its beginning.
+//! A lane sends its next message only after all attempts to send the previous message are over. A receiver therefore never learns that a
+//! problem was closed before it learns that the problem was opened.
 
 use crate::leader::alerts::outbox::Route;
 use crate::shared::shares::{Permit, QuotaKey, Shares};
@@ -9,44 +10,46 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A lane that gathers notifications sends them when no new one has arrived for this long.
+/// A batch of notifications is sent once no new notification has arrived for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
-/// Longest time that a notification waits in a lane for others to join its message.
+/// Longest time that a notification is held back to be batched with later notifications.
 const GATHERING_PERIOD_MAX: Duration = Duration::from_secs(30);
 
-/// Where a notification goes, and how it is combined with others into messages.
+/// Describes where a notification is sent, and how it is batched with other notifications.
 #[derive(Clone, Debug)]
 pub(super) struct Destination {
     pub(super) lane: QuotaKey,
     pub(super) route: Route,
     pub(super) to: NotifyTarget,
     pub(super) namespace: String,
-    /// Whether it waits for further notifications.
+    /// Whether sending is delayed so that further notifications can join the same message.
     pub(super) gathers: bool,
     pub(super) items_max: usize,
-    /// Whether it reports the end of a run.
+    /// Whether the notification reports the end of a run, rather than a problem.
     pub(super) is_end: bool,
-    /// Whether each namespace gets a message of its own, because the receiver has rejected a shared one.
+    /// Whether to send a separate message for each namespace. This is set after the receiver rejects a message that combined several
+    /// namespaces.
     pub(super) is_split: bool,
 }
 
-/// The notifications of one message. Their content is in the tables.
+/// The notifications that are sent as one message. The batch holds only their numbers; their content is in the tables.
 pub(super) struct Batch {
     pub(super) destination: Destination,
     pub(super) numbers: Vec<u64>,
-    /// Failed attempts of this leader.
+    /// Number of failed attempts to send this batch under the current leader.
     pub(super) tries: u32,
     /// Earliest time of the next attempt.
     pub(super) not_before: Instant,
-    /// Whether the receiver has asked for that pause, which then holds for all its messages.
+    /// Whether `not_before` comes from the receiver's `Retry-After` header. If so, all messages to that receiver wait until then.
     pub(super) pauses_receiver: bool,
 }
 
 struct Lane {
     destination: Destination,
-    /// The numbers of the waiting notifications, each with its namespace and a permit from that namespace's share.
+    /// The waiting notifications. Each entry has the notification's number, its namespace, and a permit that counts against that
+    /// namespace's quota.
     waiting: VecDeque<(u64, QuotaKey, Permit)>,
-    /// When the first and the last notification came, if a message is wanted.
+    /// Arrival times of the first and the last waiting notification. It is `None` if there is nothing to send.
     arrivals: Option<(Instant, Instant)>,
 }
 
@@ -58,23 +61,26 @@ impl Lane {
     }
 }
 
-/// All lanes that have work.
+/// All lanes (ordered notification queues) that have a message waiting or in flight.
 pub(super) struct Lanes {
     lanes: BTreeMap<QuotaKey, Lane>,
-    /// Lanes that want a message and have none under way.
+    /// Lanes that have something to send and no message in flight.
     idle: Vec<QuotaKey>,
     waiting: Shares,
     share: usize,
 }
 
 impl Lanes {
-    /// Returns lanes in which `share` notifications of a namespace can wait.
+    /// Creates an empty set of lanes. `share` limits the number of waiting notifications per namespace.
     pub(super) fn new(share: usize) -> Self {
         Self { lanes: BTreeMap::new(), idle: Vec::new(), waiting: Shares::default(), share }
     }
 
-    /// Asks for a message, with a notification or without one. If its namespace has used up its share, drops and returns the oldest
-    /// notification of that namespace in the lane.
+    /// Queues the notification with this `number` in the lane for `destination`, and schedules a message. If `number` is `None`, only the
+    /// message is scheduled.
+    ///
+    /// If the destination's namespace has used up its quota, this drops the namespace's oldest notification in the lane, and returns the
+    /// dropped notification's number.
     pub(super) fn push(&mut self, destination: Destination, number: Option<u64>, now: Instant) -> Option<u64> {
         let namespace = QuotaKey::from_name(&destination.namespace);
         let lane = self.lanes.entry(destination.lane).or_insert_with(|| {
@@ -94,7 +100,7 @@ impl Lanes {
         self.idle.iter().filter_map(|key| self.lanes.get(key)?.due_at()).min()
     }
 
-    /// Takes the messages that are due. Their lanes wait until [`Lanes::finish`].
+    /// Removes and returns the batches that are due. A lane yields no further batch until [`Lanes::finish`] is called for it.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<Batch> {
         let mut batches = Vec::new();
         self.idle.retain(|key| {
@@ -116,7 +122,7 @@ impl Lanes {
         batches
     }
 
-    /// Frees a lane whose message was accepted or given up.
+    /// Lets a lane send its next message, after the previous message was delivered or abandoned.
     pub(super) fn finish(&mut self, key: QuotaKey) {
         match self.lanes.get(&key) {
             Some(lane) if lane.arrivals.is_some() => self.idle.push(key),

@@ -1,4 +1,4 @@
-//! Messages: one or more notifications for a receiver, in words.
+//! Turns one or more notifications into a human-readable message for a receiver.
 
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
@@ -14,17 +14,17 @@ use sched_core::text::{is_safe_to_display, shortened_to};
 use sched_core::time::rewrite_instants;
 use std::collections::BTreeMap;
 
-/// Notifications that the text of a message describes. The others are only counted.
+/// Maximum number of notifications that a message describes individually. For the rest, it shows only a count.
 const DESCRIBED_ITEMS_MAX: usize = 20;
-/// Length of the one line of output that each of several notifications shows.
+/// A message with several notifications shows one line of run output per notification. This is the maximum length of that line.
 const OUTPUT_LINE_CHARS_MAX: usize = 120;
 
-/// A notification, with what only the leader knows about it.
+/// A stored notification, together with the text and the link that the leader generates for it.
 pub(super) struct Item {
     pub(super) notice: Notification,
-    /// What has happened, with times in the zone of the task's schedule.
+    /// Description of the event. Times are shown in the time zone of the task's schedule.
     pub(super) sentence: String,
-    /// Its page in the dashboard.
+    /// URL of the dashboard page that the notification links to.
     pub(super) url: String,
 }
 
@@ -57,7 +57,7 @@ impl Item {
         Self { notice, sentence, url }
     }
 
-    /// Identifies the notification. It is the same in every attempt and under every leader.
+    /// Returns the notification's id, which stays the same across retries and leader changes.
     pub(super) fn id(&self) -> String {
         let Notification { at, event, report, namespace, .. } = &self.notice;
         let cause = match event {
@@ -72,7 +72,7 @@ impl Item {
         matches!(self.notice.event, Event::Problem { stage: Stage::Closed, .. })
     }
 
-    /// Returns the severity, in the words that Alertmanager's users and PagerDuty have in common.
+    /// Returns `critical` or `warning`. These severity names work for both Alertmanager and PagerDuty.
     pub(super) fn severity(&self) -> &'static str {
         match &self.notice.event {
             Event::Problem { id, .. } if !matches!(id.kind, ProblemKind::Slow | ProblemKind::Undelivered) => "critical",
@@ -81,7 +81,7 @@ impl Item {
     }
 }
 
-/// Returns an id that every receiver accepts.
+/// Hashes `text` to 16 hexadecimal digits, which every receiver accepts as an id.
 pub(super) fn hash_to_id(text: &str) -> String {
     format!("{:016x}", identity_hash(text.as_bytes()))
 }
@@ -97,10 +97,10 @@ pub(super) struct Message {
     pub(super) now: Timestamp,
 }
 
-/// A message for people. Headline and details contain text of tasks, which can neither mention a person nor form a link.
+/// A human-readable message. The headline and the details include text that comes from tasks, so mentions and links in them are disabled.
 pub(super) struct Text {
     pub(super) headline: String,
-    /// Lines for a font of fixed width.
+    /// Lines to display in a monospace font.
     pub(super) details: String,
     pub(super) url: String,
 }
@@ -124,18 +124,20 @@ impl Message {
         }
     }
 
-    /// Identifies the message. A new leader may group the same notifications differently.
+    /// Returns the message's id, which is derived from its notifications. A new leader may group the notifications differently, and so
+    /// produce different ids.
     pub(super) fn id(&self) -> String {
         hash_to_id(&self.items.iter().map(Item::id).collect::<String>())
     }
 
-    /// Writes the message with as much of its details as fit: the end of one output, or the first of several notifications.
+    /// Formats the message with `write`, shortening it until `fits` accepts the result. A single notification keeps the end of its run
+    /// output. A list of notifications keeps its first entries.
     pub(super) fn fit<T>(&self, write: impl Fn(&Text) -> T, fits: impl Fn(&T) -> bool) -> T {
         let mut candidates = (1..=DESCRIBED_ITEMS_MAX).rev().map(|size| write(&self.text(size)));
         candidates.find(fits).unwrap_or_else(|| write(&self.text(0)))
     }
 
-    /// Returns the text in a size from 0 to [`DESCRIBED_ITEMS_MAX`].
+    /// Returns the message text. `size` sets the amount of detail, from 0 (shortest) to [`DESCRIBED_ITEMS_MAX`] (longest).
     fn text(&self, size: usize) -> Text {
         let (headline, details, url) = match &self.items[..] {
             [item] => {
@@ -159,7 +161,7 @@ impl Message {
     }
 
     fn list(&self, size: usize) -> String {
-        // Namespaces with few notifications come first, so that a noisy one hides no other.
+        // List namespaces with few notifications first, so that a noisy namespace cannot push them out of the message.
         let mut counts = BTreeMap::<&str, usize>::new();
         for item in &self.items {
             *counts.entry(&item.notice.namespace).or_default() += 1;
@@ -179,7 +181,7 @@ impl Message {
     }
 }
 
-/// Breaks mentions, links, the end of a code block, and the functions of Adaptive Cards.
+/// Alters untrusted text so that it cannot mention users, form links, close a code block, or call Adaptive Card functions.
 pub(super) fn defuse(text: &str) -> String {
     const REPLACEMENTS: [(&str, &str); 6] =
         [("@", "@\u{200b}"), ("://", "[:]//"), ("www.", "www[.]"), ("](", "] ("), ("`", "'"), ("{{", "{ { ")];

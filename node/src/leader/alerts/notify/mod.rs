@@ -1,10 +1,11 @@
 //! Sends notifications to channels and addresses.
 //!
-//! `apply` stores each notification together with the change that causes it. This duty gathers them into messages ([`lanes`]), sends those
-//! in turn ([`Outbox`]), and deletes what was accepted. So none is lost when the leader changes, and one whose response was lost is sent
-//! again. A receiver that does not answer is asked less and less often, and one that answers with `Retry-After`
-//! gets nothing until then. After a day, or when it rejects, the message is given up. Such a
-//! receiver is a problem of its own.
+//! `apply` stores each notification together with the change that causes it. This leader duty batches notifications into messages
+//! ([`lanes`]), sends the messages in a fair order ([`Outbox`]), and deletes a notification once the receiver has accepted it. A leader
+//! change therefore loses no notification. If a response is lost, the message is sent again.
+//!
+//! If a receiver does not respond, the message is retried with increasing delays. If it responds with `Retry-After`, it gets no messages
+//! until that time. A message is abandoned after a day, or if the receiver rejects it. A problem is then opened for that receiver.
 
 mod endpoint;
 mod formats;
@@ -42,26 +43,32 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Delay after the first attempt. Each further delay is three times as long, up to [`RETRY_DELAY_MAX`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Longest delay between two attempts. It is short, because newer problems wait behind the message.
+/// Longest delay between two attempts. It is short, because newer notifications must wait until the retried message is sent.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
-/// Longest pause that a receiver can ask for. Alerts wait that long.
+/// Upper limit for the delay that a receiver can request with `Retry-After`. Alerts to that receiver are held back for the whole delay.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
-/// Time after such a pause in which a receiver gets only problems. Otherwise the ends of frequent runs would use up its rate limit again.
+/// After a `Retry-After` pause ends, the receiver gets only notifications about problems for this long. Otherwise frequent tasks would use
+/// up the receiver's rate limit again with their end-of-run notifications.
 const PROBLEMS_HEAD_START: Duration = Duration::from_secs(1);
-/// Failed attempts after which a problem is opened for a receiver. They take 40 s, which is longer than a restart of the receiver.
+/// A problem is opened for a receiver after this many failed attempts. The attempts span 40 s, which leaves the receiver enough time to
+/// restart.
 const TRIES_UNTIL_PROBLEM: u32 = 5;
-/// How long a receiver must go without a failure before a delivered end-of-run notification closes its problem. The delay is needed because
-/// a receiver may reject only some runs.
+/// How long a receiver must be free of failures before a delivered end-of-run notification closes the problem about that receiver. One
+/// delivery is not enough, because a receiver may reject the notifications for some runs only.
 const CALM_MS: i64 = 10 * 60_000;
-/// Limits of the outbox. Notifications beyond `waiting` are dropped: their receivers have been unreachable for very long.
+/// Limits of the outbox. If more than `waiting` notifications are queued, the oldest are dropped. That happens only if a receiver has been
+/// unreachable for a very long time.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 50_000, in_flight: 32, in_flight_per_host: 4 };
-/// Notifications read at once.
+/// Number of notifications to read per page.
 const NOTICES_PER_PAGE: usize = 1024;
-/// Notifications deleted at once: more than a few log entries create.
+/// Maximum number of notifications deleted in one round. It exceeds the number that a few log entries can create, so that deletion keeps
+/// up.
 const DELETED_PER_ROUND_MAX: usize = 32 * ITEMS_PER_COMMAND_MAX;
-/// Interval at which Alertmanager gets the open problems again. It resolves those that are not repeated, and a restart forgets them.
+/// Interval at which all open problems are sent to Alertmanager again. Alertmanager resolves alerts that are not repeated, and forgets all
+/// alerts when it restarts.
 pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of problems of each kind that are repeated to Alertmanager. Each namespace gets at most half of what is left.
+/// Maximum number of open problems of each kind that are resent to Alertmanager. The namespaces are handled in turn, and each may use at
+/// most half of what remains of this limit.
 const REPEATED_PER_KIND_MAX: usize = 4000;
 
 /// Sends notifications until the term ends.
@@ -70,13 +77,14 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let (mut lanes, mut outbox, mut in_flight) = (Lanes::new(LIMITS.waiting), Outbox::new(LIMITS), JoinSet::new());
     let (mut next, mut repeat_at) = (0, Instant::now());
     let (mut done, mut finished, mut again) = (Vec::new(), Vec::new(), Vec::new());
-    // The ends of the pauses that receivers have asked for.
+    // For each receiver that sent `Retry-After`, the time at which its pause ends.
     let mut pauses = BTreeMap::<String, Instant>::new();
     loop {
         if !done.is_empty() {
             done = delete_notices(&term, done).await;
         }
-        // A lane continues only after the deletion, so that a new leader repeats at most its last message.
+        // Delete the sent notifications before a lane (an ordered notification queue) may send its next message. A new leader then resends
+        // at most one message per lane.
         if done.is_empty() {
             finished.drain(..).for_each(|lane| lanes.finish(lane));
         }
@@ -119,7 +127,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             () = term.notify.notified() => {}
             Some(first) = in_flight.join_next() => ended = Some(first),
             () = sleep_until(due) => {}
-            // What was sent must be deleted, even if nothing else happens.
+            // Wake up to delete the sent notifications, even if no other event occurs.
             () = sleep(RETRY_DELAY), if !done.is_empty() => {}
         }
         // Collect all finished deliveries, so that one proposal deletes their notifications.
@@ -133,15 +141,16 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                     pauses.extend(batch.pauses_receiver.then(|| (batch.destination.to.to_string(), batch.not_before)));
                     again.push(batch);
                 }
-                // A bug. The other lanes continue, and the next leader sends this message again.
+                // The delivery task panicked, which is a bug. The other lanes continue, and the next leader sends this message again.
                 Err(e) => tracing::error!(error = %e, "notification task failed"),
             }
         }
     }
 }
 
-/// Reads the notifications from the number `next` on, and advances it. A repetition for Alertmanager has no number. There is no work before
-/// a restored cluster is started.
+/// Returns the destination and number of each notification from `next` onwards, and advances `next`. If `repeats` is set, it adds an entry
+/// without a number for each Alertmanager channel, to resend the open problems. After a restore from a backup, the result is empty until
+/// the scheduler is started.
 fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Destination, Option<u64>)>, StorageFault> {
     let (meta, mut work) = (state::read_counters_and_flags(view)?, Vec::new());
     if meta.restored_from.is_some() {
@@ -166,7 +175,8 @@ fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Des
     Ok(work)
 }
 
-/// Decides which notifications keep their order and share messages. `ended_task` is set for the end of a run.
+/// Chooses the lane and the route for a notification. Notifications in the same lane stay in order and can share a message. `ended_task` is
+/// set if the notification reports the end of a run.
 fn find_destination(
     view: &impl View,
     to: NotifyTarget,
@@ -183,7 +193,7 @@ fn find_destination(
         (Some(task), _) => (format!("task {task}"), namespace.as_str()),
         // Alertmanager has a single lane, because each message to it lists all open problems.
         (_, Format::Alertmanager) => ("all".to_owned(), ""),
-        // One message to a channel has problems of several namespaces, so it does not count against the share of any of them.
+        // A message to a channel can combine problems from several namespaces, so it is not charged to any namespace's quota.
         _ if to.channel().is_some() && !is_alarm && format != Format::PagerDuty => {
             ("all".to_owned(), ADDRESS_NAMESPACE)
         }
@@ -201,11 +211,12 @@ fn find_destination(
     })
 }
 
-/// Makes one attempt. Returns whether the batch is done, or else sets the time of the next attempt.
+/// Makes one attempt to send a batch. Returns `true` if the batch was delivered or abandoned. Otherwise it prepares the batch for the next
+/// attempt and returns `false`.
 async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> bool {
     let (node, destination, numbers) = (shared.clone(), batch.destination.clone(), batch.numbers.clone());
     let composed = offload(move || compose(&node, &destination, &numbers)).await;
-    // `offload` has logged any panic.
+    // The batch is done if there is nothing to send, or if `compose` panicked. `offload` has already logged the panic.
     let Ok(Some((composed, newest))) = composed else {
         return true;
     };
@@ -218,7 +229,7 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
             let namespace = batch.destination.to.channel().map_or(batch.destination.namespace.as_str(), |_| "");
             on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
         }
-        // A new leader may still lack the key for the URL of a channel.
+        // Retry later, because a new leader may not yet have the cluster key that decrypts the channel's URL.
         Err(problem) if batch.destination.to.channel().is_some() => SendOutcome::Later(Answer::new(problem)),
         Err(problem) => SendOutcome::Refused(Answer::new(problem)),
     };
@@ -230,7 +241,8 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
             shared.counters.notices_sent.add(count);
             (true, None)
         }
-        // One namespace can make a message too large, or trip a filter. It must not take the notifications of the others with it.
+        // Retry with a separate message per namespace. One namespace's content may have made the message too large or triggered a filter,
+        // and other namespaces must not lose their notifications because of that.
         SendOutcome::Refused(_) if has_shared => {
             batch.destination.is_split = true;
             return false;
@@ -255,14 +267,15 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     is_done
 }
 
-/// An endpoint with its messages, or why nothing can be sent.
+/// An endpoint and the messages to send to it, or the reason why nothing can be sent.
 type Composed = Result<(Endpoint, Vec<Message>), String>;
 
-/// Reads a batch, and the time of its newest notification. Returns `None` if there is nothing to send.
+/// Reads the notifications with the given numbers and builds their messages. Also returns the time of the newest notification. Returns
+/// `None` if there is nothing to send.
 fn compose(shared: &SharedNodeState, destination: &Destination, numbers: &[u64]) -> Option<(Composed, Timestamp)> {
     let (view, now) = (shared.replica.view(), shared.clock.now());
     let format = match destination.to.channel() {
-        // A deleted channel gets nothing more.
+        // If the channel was deleted, send nothing.
         Some(name) => Channel::read(&view, name).or_stop()?.format,
         None => Format::Webhook,
     };
@@ -291,8 +304,8 @@ fn compose(shared: &SharedNodeState, destination: &Destination, numbers: &[u64])
     Some((composed, newest))
 }
 
-/// Returns the present state of the problems in `notices`, and of all open ones of a receiver. Alertmanager must not get an old message:
-/// it would fire an alert that is over, or resolve a newer one.
+/// Returns up-to-date notifications for the problems in `notices` and for all open problems that go to this receiver. Alertmanager must not
+/// get an outdated state, because that could fire an alert that is over, or resolve a newer alert.
 fn read_alert_state(
     view: &impl View,
     to: &NotifyTarget,
@@ -335,8 +348,9 @@ fn describe_receiver(to: &NotifyTarget) -> String {
     }
 }
 
-/// Opens the problem of a receiver that has failed, or closes it after `calm_ms` without a failure.
-/// If the proposal is lost, the next message makes it again.
+/// Records whether a notification was delivered. A failed delivery opens a problem for the receiver. A successful delivery closes that
+/// problem if the last failure was at least `calm_ms` ago. If the Raft proposal fails, it is not retried, because the next delivery records
+/// a new result.
 async fn record_receiver(
     shared: &SharedNodeState,
     (namespace, to): (&str, &NotifyTarget),
@@ -349,14 +363,15 @@ async fn record_receiver(
     match (failure, known.map(|known| shared.clock.now().millis_since(known.reported_at).abs())) {
         (None, Some(age_ms)) if age_ms >= calm_ms => close.push(id),
         (None, _) => return,
-        // One log entry a minute is enough for a receiver that rejects every run.
+        // Update an open problem at most once a minute, so that a receiver that rejects every notification does not flood the Raft log.
         (Some(_), Some(..60_000)) => return,
         (Some(failure), _) => {
             let message = format!("does not accept notifications: {}", failure.status);
             let advice = "check its address and format, and whether the nodes can reach it; \
                           or stop using it, and dismiss this problem";
             let report = Report { name: Some(describe_receiver(to)), ..Report::observed(message, advice) };
-            // The body stays out of the message, which lists of channels and warnings show to callers with fewer rights.
+            // Store the response body as output rather than in `message`, because channel lists and warnings show `message` to callers with
+            // fewer rights.
             let report = report.with_output(failure.body.as_bytes());
             open.push((id, report));
         }
@@ -366,7 +381,8 @@ async fn record_receiver(
     }
 }
 
-/// Sends a problem that is not in the state to a channel, once and from this node. Returns the response, as an error unless it accepts.
+/// Sends a problem to a channel directly from this node, without storing or retrying it. Returns the receiver's response, as `Ok` if the
+/// message was accepted and as `Err` otherwise.
 pub(crate) async fn send_directly(
     shared: &SharedNodeState,
     channel: &str,
@@ -384,14 +400,15 @@ pub(crate) async fn send_directly(
     }
 }
 
-/// Sends a test message. Returns the response, as an error unless it accepts.
+/// Sends a test message to a channel. Returns the receiver's response, as `Ok` if the message was accepted and as `Err` otherwise.
 pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, String> {
     let name = &channel.name;
     let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
     let report = Report::observed(text, "");
     let problem = Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
     let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
-    // Only PagerDuty needs the test alert closed. Alertmanager expires it, and would not pass on an alert that is resolved at once.
+    // Close the test alert only for PagerDuty. In Alertmanager the alert expires by itself, and resolving it immediately would stop it from
+    // being forwarded.
     if channel.format == Format::PagerDuty {
         send_directly(shared, name, &problem, Stage::Closed).await?;
     }
@@ -399,7 +416,7 @@ pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &
     Ok(answer)
 }
 
-/// Deletes notifications. Returns those that must be deleted later.
+/// Deletes notifications. Returns the numbers that are not deleted yet, because the proposal failed or the limit per round was reached.
 async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<u64> {
     let rest = numbers.split_off(numbers.len().min(DELETED_PER_ROUND_MAX));
     let delete = |part: &[u64]| CommandWithOrigin::from_leader(Command::NoticesDone { numbers: part.to_vec() });

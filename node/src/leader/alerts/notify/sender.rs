@@ -16,15 +16,15 @@ use sched_worker::executors::{MailExecutor, MailOptions, Outcome, egress_client,
 use std::fmt;
 use std::time::Duration;
 
-/// Timeout for one request, with its response.
+/// Timeout for sending one request and receiving its response.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much of a response is read, and how much of it is shown.
+/// Limits for a response body: the number of bytes read, and the number of characters shown.
 const ANSWER_BYTES_MAX: usize = 4096;
 const ANSWER_CHARS_MAX: usize = 300;
 
 /// Outcome of one attempt.
 pub(super) enum SendOutcome {
-    /// The receiver accepted it.
+    /// The receiver accepted the message.
     Taken(Answer),
     /// Temporary failure: try again later.
     Later(Answer),
@@ -35,11 +35,11 @@ pub(super) enum SendOutcome {
 /// The receiver's response, or the reason why there was none.
 #[derive(Default)]
 pub(super) struct Answer {
-    /// What happened, in our words. Everyone who uses the receiver may read it.
+    /// This node's own summary of the outcome, such as the HTTP status. Everyone who uses the receiver may read it.
     pub(super) status: String,
-    /// The receiver's own words. They can repeat the message, and so are as private as the runs in it.
+    /// The response body. It may quote our message, so it is as confidential as the runs that the message describes.
     pub(super) body: String,
-    /// The pause that the receiver asks for.
+    /// The delay that the receiver requested with `Retry-After`.
     pub(super) retry_after: Option<Duration>,
 }
 
@@ -77,7 +77,8 @@ impl Sender {
         Self { mail: MailExecutor::new(options.clone(), clock), options }
     }
 
-    /// Sends messages in order, up to the first one that must be repeated. A rejection of one counts for all.
+    /// Sends messages in order, and stops at the first temporary failure. If a message is rejected, the remaining messages are still sent,
+    /// but the overall outcome is a rejection.
     pub(super) async fn send_all(&self, to: &Endpoint, messages: &[Message]) -> SendOutcome {
         let mut outcome = SendOutcome::Taken(Answer::default());
         for message in messages {
@@ -114,9 +115,9 @@ impl Sender {
     }
 }
 
-/// Posts a message with the headers of Standard Webhooks.
+/// Posts a message with the headers that the Standard Webhooks specification defines.
 async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
-    // The client dials only addresses that the rules allow, whatever the name resolves to.
+    // This HTTP client checks the IP addresses that the host name resolves to, and connects only if the egress rules allow them.
     let client = match egress_client(&to.rules.egress_rule()) {
         Ok(client) => client,
         Err(problem) => return SendOutcome::Refused(Answer::new(problem)),
@@ -139,7 +140,7 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
             let body = shortened_to(to.mask(&read_answer(response).await).trim(), ANSWER_CHARS_MAX).to_string();
             classify_http_status(status, Answer { status: format!("answered {status}"), body, retry_after })
         }
-        // Addresses of webhooks are secrets: none goes to the log.
+        // Strip the URL from errors, because webhook URLs are secret and must not be logged.
         Err(e) if e.is_builder() => SendOutcome::Refused(Answer::new(format_error_chain(&e.without_url()))),
         Err(e) => SendOutcome::Later(Answer::new(format_error_chain(&e.without_url()))),
     }
@@ -174,7 +175,7 @@ fn classify_mail_outcome(outcome: Outcome) -> SendOutcome {
     };
     match outcome.verdict {
         Some(Verdict::Snooze { reason, .. }) => SendOutcome::Later(answer(reason)),
-        // Without a reply code from the relay, the connection failed.
+        // `exit_code` holds the relay's SMTP reply code. If it is missing, the connection failed, so retry later.
         Some(Verdict::Failure { reason }) if outcome.exit_code.is_none() => SendOutcome::Later(answer(reason)),
         Some(Verdict::Failure { reason }) => SendOutcome::Refused(answer(reason)),
         _ => SendOutcome::Refused(Answer::new("the mail was not sent")),

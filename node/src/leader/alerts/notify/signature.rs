@@ -1,26 +1,26 @@
-//! Signatures of webhooks, as in Standard Webhooks: receivers check them with a library.
+//! Signs webhooks according to the Standard Webhooks specification, so that receivers can verify them with an existing library.
 //!
-//! The receiver and the cluster share a secret, `whsec_` with a key in base64. The signature covers the id, the time and the body. While
-//! the secret is exchanged, two of them sign each notification.
+//! The receiver and the cluster share a secret, which is `whsec_` followed by a base64 key. The signature covers the id, the time and the
+//! body. While the secret is being rotated, each notification is signed with both the old and the new secret.
 
 use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};
 use ring::hmac;
 
-/// Beginning of a secret whose rest is base64.
+/// Prefix of a signing secret. The base64-encoded key follows it.
 const SECRET_PREFIX: &str = "whsec_";
 
-/// Returns the key of a secret. One that is not base64 is the key itself.
+/// Decodes the HMAC key from a signing secret. If the secret is not valid base64, its raw bytes are used as the key.
 fn hmac_key(secret: &[u8]) -> hmac::Key {
     let text = secret.strip_prefix(SECRET_PREFIX.as_bytes()).unwrap_or(secret);
     let text = text.trim_ascii();
-    // Libraries for receivers accept a key without padding, too.
+    // Treat base64 padding as optional, because the receivers' libraries do the same.
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
     let decoded = BASE64_NOPAD.decode(&text[..text.len() - padding]).ok();
     hmac::Key::new(hmac::HMAC_SHA256, decoded.as_deref().unwrap_or(secret))
 }
 
-/// Returns the signatures by all secrets, as the header has them.
+/// Returns the value of the `webhook-signature` header, with one signature per secret.
 pub(super) fn sign(secrets: &[Bytes], id: &str, seconds: i64, body: &str) -> String {
     let content = format!("{id}.{seconds}.{body}");
     let signature = |secret: &Bytes| {

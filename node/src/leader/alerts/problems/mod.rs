@@ -1,7 +1,8 @@
-//! Finds the [problems](sched_core::alerts::problem) that `apply` cannot see: alarms, runs without a worker, queues that stand still, and runs
-//! that take too long. It also reviews all open problems, for reminders and new receivers.
+//! Finds the [problems](sched_core::alerts::problem) that `apply` cannot see: alarms, runs without a worker, stalled queues, and runs that
+//! take too long. It also reviews all open problems, to send reminders and to notify newly added receivers.
 //!
-//! Problems are part of the state, so a new leader does not announce them again. Long tables are read a page in each round.
+//! Problems are part of the state, so a new leader does not announce them again. Each round of checks reads only one page from each large
+//! table.
 
 mod stalls;
 
@@ -27,35 +28,38 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Interval between two rounds.
+/// Interval between two rounds of checking for problems.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a fault of the cluster must be away before its alarm is over.
+/// An alarm is closed once its fault has been absent for this long.
 const RESOLVE_DELAY: Duration = Duration::from_secs(60);
-/// Age at which a ready run that no connected worker can take is a problem.
+/// A problem is opened if a ready run has waited this long and no connected worker can take it.
 const WAIT_MS_MAX: i64 = 5 * 60_000;
-/// How long this leader must have seen such a run. Workers reconnect after an election, and a retried run is old from the start.
+/// This leader opens a problem once it has seen a run lack a suitable worker for this long. It cannot go by the run's age: workers need
+/// time to reconnect after an election, and a retried run keeps its old due time.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// A run is slow if it takes twice as long as usual, and at least this much longer.
+/// A run counts as slow if it takes twice its usual time, and also exceeds its usual time by at least this margin.
 const SLOW_MARGIN_MS: u64 = 30_000;
-/// Records that a round reads of each long table.
+/// Number of records read from each large table in one round of checks.
 const PAGE_ITEMS: usize = 500;
-/// Runs that a round reads of each class of requirements that no worker meets.
+/// If no connected worker meets a set of worker requirements, each round of checks reads at most this many runs with those requirements.
 const RUNS_PER_CLASS_MAX: usize = 100;
-/// Open problems of each observed kind that a round reads.
+/// Maximum number of open problems read per round, for each kind of problem that this module detects.
 const OBSERVED_PER_KIND_MAX: usize = 2000;
-/// Problems in one command, which keeps it far below the size of a log entry.
+/// Maximum number of problems in each list (`open`, `close` and `review`) of a `Problems` command. This keeps the command far below the
+/// size limit of a log entry.
 const PROBLEMS_PER_COMMAND_MAX: usize = 100;
 
-/// What one round sees: reports, each with how long it must last before its problem opens.
+/// The findings from one round of checks. Each has a report, and the time that it must persist before a problem is opened.
 type Findings = BTreeMap<ProblemId, (Report, Duration)>;
 
-/// The memory of this duty between its rounds.
+/// The state that the problem checks keep from one round to the next.
 #[derive(Default)]
 struct Observer {
-    /// When each current finding was first seen. `away` has the time at which the finding of an open problem disappeared.
+    /// `lasting` holds the time at which each current finding was first seen. `away` holds, for an open problem, the time at which its
+    /// finding disappeared.
     lasting: BTreeMap<ProblemId, Instant>,
     away: BTreeMap<ProblemId, Instant>,
-    /// Where the next pages of running runs, of unfinished ones and of open problems begin; empty for the first.
+    /// Start keys for the next page of running runs, unfinished runs and open problems, respectively. An empty key means the first page.
     next_run: Vec<u8>,
     next_unfinished: Vec<u8>,
     next_problem: Vec<u8>,
@@ -69,7 +73,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         sleep(CHECK_INTERVAL).await;
         let leader = term.clone();
         let round = offload(move || (observer.plan_round(&leader).or_stop(), observer));
-        // `offload` has logged any panic.
+        // If the round panicked, continue with a new observer. `offload` has already logged the panic.
         let (commands, next) = round.await.unwrap_or_default();
         observer = next;
         for command in commands {
@@ -85,7 +89,7 @@ impl Observer {
     fn plan_round(&mut self, term: &LeaderTerm) -> Result<Vec<Command>, StorageFault> {
         let (view, now) = (term.replica.view(), term.clock.now());
         let meta = state::read_counters_and_flags(&view)?;
-        // A restored cluster reports nothing before it is started.
+        // A cluster that was restored from a backup reports no problems until its scheduler is started.
         if meta.restored_from.is_some() {
             return Ok(Vec::new());
         }
@@ -114,7 +118,8 @@ impl Observer {
         }
         let advanced = std::mem::take(&mut *term.advanced_lines.lock());
         if meta.shutdown.is_none() {
-            // Only this list has the runs that are snoozed or prefetched, or that wait for another run.
+            // Also scan the index of unfinished runs, because no other index lists all runs that are snoozed, prefetched, or waiting for
+            // another run.
             let page = next_page(&view, Table::Running, keys::Unfinished::all(), &mut self.next_unfinished)?;
             self.lines.update(&view, &page, &known, &advanced, now)?;
             for (id, report) in self.lines.report_stalls(&view, &known, now, has_worker)? {
@@ -124,7 +129,8 @@ impl Observer {
             self.lines = stalls::Lines::default();
         }
         let (mut open, mut close) = self.debounce(found, &known, Instant::now());
-        // Stop at the limit: each round reads only that many problems, so further ones would never close.
+        // Do not open a problem if `OBSERVED_PER_KIND_MAX` problems of its kind are already open. Each round of checks reads only that
+        // many, so any further problems would never be closed.
         open.retain(|(id, _)| meta.problems[id.kind as usize] < OBSERVED_PER_KIND_MAX as u64);
         for (id, report) in open.iter().filter(|(id, _)| id.kind == ProblemKind::Cluster) {
             tracing::error!(
@@ -158,7 +164,7 @@ impl Observer {
         Ok(due)
     }
 
-    /// Returns the problems to open, and those that are over.
+    /// Applies the grace periods to the current findings. Returns the problems to open and the problems to close.
     fn debounce(
         &mut self,
         found: Findings,
@@ -180,7 +186,8 @@ impl Observer {
             let since = *self.lasting.entry(id.clone()).or_insert(now);
             // Do not propose a problem beyond the limit: `apply` would ignore it, and every round would propose it again.
             let is_full = counts.get(&(id.kind, id.namespace.clone())) >= Some(&PROPOSED_PROBLEMS_MAX);
-            // Compare the advice, which changes only with the cause. The message can change in every round.
+            // To detect a changed problem, compare its advice rather than its message. The advice changes only if the cause changes, while
+            // the message can differ in every round.
             let is_known = known.get(&id).is_some_and(|old| (old.run, old.advice()) == (report.run, report.advice()));
             if !is_known && now >= since + grace_period && !is_full {
                 open.push((id, report));
@@ -194,7 +201,7 @@ fn take_part<T>(items: &mut Vec<T>) -> Vec<T> {
     items.drain(..items.len().min(PROBLEMS_PER_COMMAND_MAX)).collect()
 }
 
-/// Reads the page of a range that begins at `next`, and moves `next` on. The first page follows the last.
+/// Reads one page of a key range, starting at `next`, and advances `next`. After the last page, it wraps around to the first page.
 fn next_page(
     view: &impl View,
     table: Table,
@@ -208,7 +215,8 @@ fn next_page(
     Ok(page)
 }
 
-/// Returns the oldest entries of the ready list in each class that has waited too long for a worker.
+/// Returns the index entries of ready runs that no connected worker can take. Runs are grouped by their worker requirements. A group is
+/// reported only if its first run has waited at least `WAIT_MS_MAX`, and only its oldest runs are returned.
 fn read_unserved_runs(
     view: &impl View,
     now: Timestamp,
@@ -227,7 +235,8 @@ fn read_unserved_runs(
     Ok(entries)
 }
 
-/// Adds a finding if a run waits or runs for too long. The first such run stands for its task.
+/// Adds a finding if a run has been waiting or running for too long. If this applies to several runs of a task, only the first run is
+/// reported.
 fn inspect_run(
     view: &impl View,
     run: &Run,
@@ -245,7 +254,7 @@ fn inspect_run(
             let advice = "start such a worker, or correct the task";
             (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice)
         }
-        // The start of a prefetched attempt is not known.
+        // Skip prefetched attempts, which are sent to a worker before it has a free slot, because their start time is unknown.
         (RunState::Running { .. }, Some(attempt)) if !attempt.is_prefetched && status.shared_queue().is_none() => {
             let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);
             let Some(measure) = describe_slowness(ran_ms, &status.recent) else {
@@ -264,7 +273,8 @@ fn inspect_run(
     Ok(())
 }
 
-/// Says why a run counts as slow, if it does. A task that has never finished has no usual duration, so skipped starts are the sign.
+/// Returns the reason why a run counts as slow, or `None` if it is not slow. A task that has never finished has no usual duration to
+/// compare with. Its run counts as slow if it has exceeded `WAIT_MS_MAX` and the latest occurrence was skipped.
 fn describe_slowness(ran_ms: u64, recent: &RecentActivity) -> Option<String> {
     let Some(usual_ms) = recent.usual_ms else {
         let has_skipped = recent.strip.outcomes().next() == Some(OccurrenceOutcome::Skipped);

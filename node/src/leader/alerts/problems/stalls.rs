@@ -1,13 +1,13 @@
-//! Finds the queues of applications that stand still: due runs wait for five minutes, and none ends.
+//! Detects stalled application queues. A queue is stalled if due runs have been waiting for five minutes and no run has ended in that time.
 //!
-//! The test is this symptom, because its causes cannot be listed: a worker can be connected, and still get nothing done. A run waits in a
-//! [line](Run::queue_line), which is its queue or its group. One waiting run is kept as the *witness* of each line, so a round reads no
-//! backlog.
+//! The check looks for this symptom because there are too many possible causes: a worker can be connected and still get nothing done. A run
+//! waits in a [line](Run::queue_line), which is its queue or its group. For each line, one waiting run is remembered as the *witness*, so
+//! that a check need not read the whole backlog.
 //!
-//! The problem stays open until nothing waits, or runs have kept ending for five minutes. Otherwise a backlog of long jobs, or one behind
-//! a slow rate, would send two messages for each run.
+//! The problem stays open until no run is waiting, or until runs have kept ending for five minutes. Otherwise a backlog of long or
+//! rate-limited jobs would open and close the problem for every run.
 //!
-//! A new leader counts the five minutes anew, but keeps the problems that are open.
+//! A new leader restarts the five-minute timer, but keeps the open problems.
 
 use super::{OBSERVED_PER_KIND_MAX, WAIT_MS_MAX};
 use crate::state;
@@ -23,25 +23,27 @@ use sched_core::text::shortened_to;
 use sched_core::{StorageFault, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A snoozed run counts as waiting for this long before and after its next start. Workers snooze an unknown job for half of it.
+/// A snoozed run counts as waiting if its next start is within this many milliseconds of the current time. This catches jobs that a worker
+/// does not recognize, because the worker snoozes such jobs for half this time.
 const SHORT_SNOOZE_MS_MAX: i64 = 10_000;
-/// Running runs that are read for a report, and those that it names.
+/// Limits for a stall report: how many runs in progress are read, and how many of them are listed by name.
 const HOLDERS_READ_MAX: usize = 2000;
 const HOLDERS_NAMED_MAX: usize = 3;
-/// Length of a witness's reason in a report.
+/// A stall report quotes the reason why the waiting run's last attempt ended. This is the maximum length of that quote.
 const REASON_CHARS_MAX: usize = 200;
 
-/// The lines with a waiting run, by id.
+/// The lines (queues and groups) in which a run is waiting, keyed by line id.
 #[derive(Default)]
 pub(super) struct Lines(BTreeMap<u64, Line>);
 
 struct Line {
     witness: RunId,
-    /// Why the last attempt of the witness has ended. Its record has no reason while the next one runs.
+    /// The reason why the last attempt of the `witness` run ended. It is copied here because the run's record has no reason while the next
+    /// attempt is running.
     reason: String,
-    /// Since when runs wait in it, and none has ended.
+    /// Start of the current period without progress, in which this line has had waiting runs but no run has ended.
     since: Timestamp,
-    /// The end of its last stall, until it has recovered.
+    /// The time at which the last stall ended. It is cleared once the queue or group has made progress for five minutes.
     resumed_at: Option<Timestamp>,
 }
 
@@ -62,7 +64,8 @@ impl Line {
 }
 
 impl Lines {
-    /// Looks for waiting runs among the witnesses, the first ready and blocked runs, and a `page` of unfinished runs.
+    /// Rebuilds the set of lines (queues and groups) in which a run is waiting. It checks the waiting runs remembered from the last round,
+    /// the first ready and blocked runs, and the unfinished runs in `page`.
     pub(super) fn update(
         &mut self,
         view: &impl View,
@@ -112,7 +115,8 @@ impl Lines {
         Ok(())
     }
 
-    /// Returns one report for each queue with a line that stands still or recovers. A ready run without a worker has its own report.
+    /// Returns one report for each queue that is stalled or is recovering from a stall. A queue is skipped if its waiting run is ready but
+    /// has no suitable worker, because that is reported separately.
     pub(super) fn report_stalls(
         &self,
         view: &impl View,
@@ -170,7 +174,8 @@ fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, Stora
     })
 }
 
-/// Returns the report for a queue that moves again. It names no run, so it need not be rewritten when the waiting runs change.
+/// Returns the report for a queue that is making progress again after a stall. The report names no run, so it need not be rewritten when
+/// the waiting runs change.
 fn describe_recovery(witness: &Run) -> Report {
     let message =
         "has stood still, and moves again. This is over when no run waits, or after five minutes of progress.";
@@ -206,7 +211,7 @@ fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report
     })
 }
 
-/// Returns the workers that fit a run, and the other runs that they have.
+/// Returns the workers that could take the waiting run `witness`, and the other runs that occupy their slots.
 fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Vec<Run>), StorageFault> {
     let (demands, mut workers, mut holders) = (WorkerRequirements::from_run(witness), Vec::new(), Vec::new());
     for (id, session) in state::sessions(view)? {
@@ -220,7 +225,8 @@ fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Ve
     Ok((workers, holders))
 }
 
-/// Names the oldest runs. Runs of other namespaces are only counted, because the reader may not see them.
+/// Lists the oldest runs in `holders` by name, for a stall report. Runs from other namespaces are only counted, because the recipient is
+/// not allowed to see them.
 fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Result<String, StorageFault> {
     holders.sort_by_key(|run| run.attempts.last().map(|attempt| attempt.token));
     let own = holders.iter().filter(|run| run.namespace == namespace);

@@ -1,11 +1,11 @@
-//! The dispatcher records the reports of workers, and assigns ready runs to free slots.
+//! The dispatcher records workers' reports, and assigns ready runs to free slots.
 //!
-//! A round does both in one log entry: the results, then the next runs for their slots. While a round is in flight, the next one fills up.
-//! So a backlog costs one entry for many runs, and a single run waits for nothing. While results are frequent, those that nothing waits for
-//! are delayed to share the next log entry.
+//! Each round, or batch, does both in one log entry: it records the results, then assigns new runs to the freed slots. While one batch is
+//! being committed, the next batch fills up. Under load, many runs therefore share one entry, while a single run is not delayed. If results
+//! arrive frequently, the dispatcher holds a result back for the next log entry, unless something is waiting for that result.
 //!
-//! Effects tell the dispatcher which runs have become ready, and which attempts have begun and ended. So it reads only the parts of the
-//! ready list in which something has changed ([`ready`]).
+//! Effects tell the dispatcher which runs have become ready, and which attempts have begun and ended. It therefore reads only the
+//! partitions of the ready list that have changed ([`ready`]).
 
 mod ready;
 
@@ -29,15 +29,19 @@ use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-/// Reports per round. This is a small part of a log entry, so that several rounds share one sync and none waits long.
+/// Maximum number of worker reports per batch. A batch fills only a small part of a log entry, so several batches can share one disk sync
+/// and no batch waits long.
 const REPORTS_PER_BATCH_MAX: usize = 256;
-/// Maximum number of rounds in flight. While one is in flight, another begins only with at least half of [`REPORTS_PER_BATCH_MAX`] reports.
+/// Maximum number of batches that are proposed but not yet applied. While any batch is in flight, a further batch starts only if at least
+/// half of [`REPORTS_PER_BATCH_MAX`] reports are waiting.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
-/// Maximum number of rounds that are delayed to share a later log entry. They do not count towards [`BATCHES_IN_FLIGHT_MAX`].
+/// Maximum number of batches that may be held back so that they can share a log entry with later commands. They do not count towards
+/// [`BATCHES_IN_FLIGHT_MAX`].
 const DEFERRED_BATCHES_MAX: usize = 256;
-/// Results count as frequent if the one before was less than this ago.
+/// Workers' results count as frequent if batches start less than this far apart. Only frequent results may be delayed to share a log entry.
 const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval at which the whole ready list is searched. Effects make that unnecessary; it limits the harm of a missing one.
+/// Interval between full scans of the ready list. Normally, effects from `apply` announce every ready run. The scan is a safety net in case
+/// an effect is missing.
 const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 
 type EffectReceiver = Receiver<Arc<[LeaderHint]>>;
@@ -59,20 +63,20 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut 
                 // The replica has stopped, and this duty will be stopped soon.
                 Err(RecvError::Closed) => std::future::pending().await,
             }),
-            // The term holds the sender, so the queue stays open until this duty is stopped.
+            // This call never sees a closed queue, because the `LeaderTerm` holds the sender until this duty is stopped.
             _ = queue.recv_many(&mut reports, room), if room > 0 => {}
             Some(round) = in_flight.next() => ended = Some(round),
             () = term.registry.slots_changed.notified() => {}
             _ = searches.tick() => list.start_full_scan(),
-            // Other tasks share this thread.
+            // More work is left. Yield before the next batch, so that other async tasks on this thread can run.
             () = tokio::task::yield_now(), if pace.may_begin_batch(0) && list.needs_another_batch() => {}
         }
-        // A round that has just ended must not hold back the next one.
+        // Collect all completed batches now. Otherwise they would still count as in flight, which would delay the next batch.
         let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
         let ended: Vec<DispatchBatch> = ended.into_iter().chain(finished).collect();
         let mut slots = term.registry.slots();
         apply_effects(&term, &mut slots, &mut list, received, &mut effects);
-        // End reservations only after applying the effects, so that each assigned attempt already holds its slot.
+        // Release the slot reservations only after applying the effects, so that each newly assigned attempt already occupies its slot.
         slots.end_reservations();
         for round in ended {
             *pace.in_flight_count_mut(&round) -= 1;
@@ -95,12 +99,12 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut 
     }
 }
 
-/// The rounds in flight.
+/// Counts the dispatch batches in flight, and decides whether another batch may start.
 #[derive(Default)]
 struct InFlightBatchLimiter {
     proposed: usize,
     riding: usize,
-    /// Start of the last round.
+    /// Start time of the previous batch.
     last: Option<Instant>,
 }
 
@@ -115,13 +119,13 @@ impl InFlightBatchLimiter {
         if round.rides { &mut self.riding } else { &mut self.proposed }
     }
 
-    /// Notes a round, and returns whether the one before was recent.
+    /// Records that a batch starts now. Returns whether the previous batch started less than `FREQUENT_RESULTS_INTERVAL` ago.
     fn record_batch_and_check_if_frequent(&mut self) -> bool {
         self.last.replace(Instant::now()).is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
     }
 }
 
-/// Whether anything waits for a round: a run, a worker, a watcher on this node, or a dependent task.
+/// Whether delaying this batch would hold up a run, a worker, a watcher on this node, or a downstream task.
 fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Result<bool, StorageFault> {
     if !round.planned.is_empty() {
         return Ok(true);
@@ -143,7 +147,7 @@ fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageF
     }))
 }
 
-/// Brings slots and ready list up to date with all effects so far. `first` was received already.
+/// Updates the slots and the ready list with all pending effects. `first` holds effects that the caller has already taken from the channel.
 fn apply_effects(
     shared: &SharedNodeState,
     slots: &mut Slots<'_>,
@@ -184,7 +188,8 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
     }
 }
 
-/// The contents of one proposal, or what is left of them after it.
+/// The reports and assignments that are proposed together. After the proposal, it holds only the reports to retry and the assignments that
+/// failed.
 struct DispatchBatch {
     reports: Vec<Report>,
     planned: Vec<PlannedAssignment>,
@@ -199,7 +204,8 @@ fn plan_dispatch_batch(
     waiting: &mut Vec<Report>,
 ) -> DispatchBatch {
     let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_PER_BATCH_MAX)).collect();
-    // The worker has freed these slots already, and the reports precede the assignments in the entry.
+    // Free the slots of the ended attempts now, so that this batch can reuse them. This is safe because the worker has already freed them,
+    // and the log entry applies the reports before the assignments.
     for report in reports.iter().filter(|report| report.kind.ends_attempt()) {
         slots.release(report.session, report.run, Some(report.token));
     }
@@ -216,7 +222,8 @@ fn plan_dispatch_batch(
     DispatchBatch { reports, planned, rides: false }
 }
 
-/// Proposes a round, and answers its reports. Returns the reports to repeat, and the runs that were not assigned.
+/// Proposes a batch, and replies to the workers whose reports it contains. Returns the reports that must be proposed again, and the runs
+/// that were not assigned.
 async fn propose_dispatch_batch(
     term: &LeaderTerm,
     DispatchBatch { reports, planned, rides }: DispatchBatch,
@@ -235,8 +242,8 @@ async fn propose_dispatch_batch(
     let reports = reports::answer_all(term, &term.reports, reports, results);
     let count = planned.len();
     let planned = unassigned_items(term, planned, assigned).await;
-    // Pause before a retry, so that this does not spin, for example on a worker whose token has just expired. Runs that their group has
-    // blocked are not retried, and need no pause.
+    // Pause before retrying, to avoid a busy loop, for example when a worker's token has just expired. No pause is needed for runs that
+    // their group's limit has blocked, because they are not retried.
     let is_ready = |planned: &PlannedAssignment| {
         let run = state::read_run(&term.replica.shared_view(), planned.item.run).or_stop();
         run.is_some_and(|run| run.state.is_ready())
@@ -247,7 +254,8 @@ async fn propose_dispatch_batch(
     DispatchBatch { reports, planned, rides }
 }
 
-/// Returns the items of an `Assign` that were rejected, or whose outcome is unknown. Successful assignments arrive as effects.
+/// Returns the items of an `Assign` that were rejected, or whose outcome is unknown. Successful assignments are handled separately, through
+/// the effects that `apply` emits.
 pub(crate) async fn unassigned_items<T>(
     term: &LeaderTerm,
     mut items: Vec<T>,
@@ -261,7 +269,7 @@ pub(crate) async fn unassigned_items<T>(
         }
         Some(Err(ProposeError::Unknown { reason })) => {
             tracing::warn!(reason, term = term.number, "outcome of assignment unknown");
-            // The slots stay reserved until the tables are up to date.
+            // Keep the slots reserved until the tables are up to date and show whether the runs were assigned.
             while let Err(e) = term.replica.read_barrier().await {
                 tracing::info!(error = %e, term = term.number, "read barrier failed, retrying");
                 sleep(RETRY_DELAY).await;

@@ -1,9 +1,9 @@
-//! The ticker fires due tasks. It sleeps until the next due time, reads the due entries from the waiting queue, and proposes them in
-//! bounded rounds.
+//! The ticker fires due tasks, which creates their runs. It sleeps until the next due time, reads the due entries from the waiting queue,
+//! and proposes them in batches of bounded size.
 //!
-//! It does not poll. The waiting queue has a part for each priority, and a round takes the highest first. Each part is read from a
-//! remembered position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added
-//! below a head, an effect says so. During a backlog, namespaces take [`turns`].
+//! It does not poll. The waiting queue has one partition per priority, and a batch takes the highest priority first. Each partition is read
+//! from a remembered position, its *head*, to skip deleted entries that the database has not compacted yet. If a new entry sorts before its
+//! partition's head, an effect notifies the ticker. During a backlog, namespaces take [`turns`].
 
 mod turns;
 
@@ -37,19 +37,20 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use turns::{TURN_INTERVAL, Turns};
 
-/// Entries in the first read of a part. Most rounds are small; further reads grow.
+/// Size of the first page read from the waiting queue for a priority. It is small because most batches are small. Later pages are larger.
 const FIRST_PAGE_ENTRIES: usize = 16;
-/// Search steps per round. When they are used up, the round is proposed before the search goes on.
+/// Maximum number of steps that a batch may spend searching for next run times. At the limit, the batch is proposed and the remaining tasks
+/// go into the next batch.
 const SEARCH_STEPS_PER_BATCH_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
 /// Longest sleep before the clock is read again. Timers stand still while a machine is suspended, but leader time goes on.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
-/// Longest pause of a burst for the workers to take the runs of its last round.
+/// While working through a backlog, the ticker pauses at most this long between batches to let the workers take the new runs.
 const WORKER_CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(150);
-/// How often to check whether the workers have caught up.
+/// How often the ticker checks whether the workers have taken the new runs, while it pauses between batches.
 const WORKER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
-/// For each priority, a lower bound on the due times in the waiting queue: its head.
+/// Maps each priority to its *head*, which is a lower bound on the due times of its entries in the waiting queue.
 type EarliestDueByPriority = BTreeMap<i8, Timestamp>;
 
 /// Returns the highest priority that may have a due entry.
@@ -57,7 +58,7 @@ fn highest_due_priority(heads: &EarliestDueByPriority, now: Timestamp) -> Option
     heads.iter().rfind(|(_, head)| **head <= now).map(|(priority, _)| *priority)
 }
 
-/// Wakes the ticker for a due time.
+/// Tracks the earliest due time for each priority, and wakes the ticker when an earlier entry is added.
 #[derive(Default)]
 pub(crate) struct TickerWaker {
     notify: Notify,
@@ -65,7 +66,7 @@ pub(crate) struct TickerWaker {
 }
 
 impl TickerWaker {
-    /// Notes an entry that is due at `at`. Wakes the ticker if it is the first of its part.
+    /// Records that an entry is due at `at`. Wakes the ticker if this is now the earliest due time for that priority.
     pub(crate) fn notify_due(&self, priority: i8, at: Timestamp) {
         let mut heads = self.heads.lock();
         if heads.get(&priority).is_none_or(|head| at < *head) {
@@ -74,13 +75,13 @@ impl TickerWaker {
         }
     }
 
-    /// Makes the ticker read all parts from their beginnings.
+    /// Makes the ticker read the waiting queue from the start, for every priority.
     pub(crate) fn request_full_scan(&self) {
         self.merge_earliest_due_times((i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect());
         self.notify.notify_one();
     }
 
-    /// Notes heads without waking the ticker.
+    /// Merges `noted` into the stored due times, keeping the earlier time for each priority. Does not wake the ticker.
     fn merge_earliest_due_times(&self, noted: EarliestDueByPriority) {
         let mut heads = self.heads.lock();
         for (priority, at) in noted {
@@ -88,44 +89,46 @@ impl TickerWaker {
         }
     }
 
-    /// Removes the heads that are due. The ticker puts them back after its round.
+    /// Removes and returns the priorities whose earliest due time has been reached. The ticker puts the updated times back after its batch.
     fn take_due_priorities(&self, now: Timestamp) -> EarliestDueByPriority {
         self.heads.lock().extract_if(.., |_, head| *head <= now).collect()
     }
 }
 
-/// The due entries that a round takes.
+/// Chooses which due entries go into a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Selection {
-    /// The first ones by priority and time.
+    /// The entries at the front of the waiting queue, ordered by priority and due time.
     Front,
-    /// Entries of the namespaces that wait behind the front.
+    /// Skips the namespace whose entry is at the front of the queue, so that one namespace's backlog cannot starve the other namespaces.
     OtherNamespaces,
 }
 
-/// Due entries of one round.
+/// The due entries that the ticker proposes together.
 #[derive(Default)]
 struct DueBatch {
     fires: Vec<FireItem>,
-    /// Runs that the fires create and that can start immediately.
+    /// Runs that the items in `fires` will create and that can start immediately.
     first_runs: Vec<(RunId, WorkerRequirements)>,
     dues: Vec<RunId>,
-    /// Ends of pauses, and repeated searches.
+    /// Commands that resume a task whose pause is over, or that record the result of a retried search for a next run time.
     others: Vec<Command>,
-    /// More entries are due than fit into the round.
+    /// Whether more entries are due than fit into this batch.
     full: bool,
-    /// A task was decided as of an earlier time, so its next occurrence may be due already.
+    /// Whether the batch handles some task's occurrences only up to a time in the past. If so, that task's next occurrence may already be
+    /// due.
     behind: bool,
-    /// The state has a burst, which this round continues or ends.
+    /// Whether a burst is in progress according to the tables. A burst is a backlog that spans several batches. If true, this batch
+    /// continues or ends the burst.
     in_burst: bool,
-    /// Ready runs before the round.
+    /// Number of ready runs before this batch.
     ready: u64,
-    /// The heads of the parts once the whole round has taken effect.
+    /// The earliest remaining due time for each priority, assuming that the whole batch is applied.
     heads: EarliestDueByPriority,
-    /// The scheduler is shut down, or clock differences forbid firing.
+    /// Whether starting tasks is suspended, because the scheduler is shut down or the nodes' clocks disagree.
     shut_down: bool,
     gave_up: u64,
-    /// Search steps used.
+    /// Number of steps spent so far on searching for next run times.
     steps: u64,
 }
 
@@ -134,7 +137,8 @@ impl DueBatch {
         self.fires.is_empty() && self.dues.is_empty() && self.others.is_empty()
     }
 
-    /// Returns the command that records whether more is due.
+    /// Returns the `Burst` command, which records whether a backlog remains after this batch. Returns `None` if there is no backlog before
+    /// or after the batch.
     fn backlog_status_command(&self) -> Option<Command> {
         let has_more = self.full || self.behind;
         (has_more || self.in_burst).then_some(Command::Burst { has_more })
@@ -159,7 +163,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
         sleep_until_due(&term.clock, wake).await;
         let (began, now) = (Instant::now(), term.clock.now());
-        // Take these before the view: a later wake-up is handled in the next round.
+        // Take the due times before opening a view of the tables, so that the view includes the queue entries that are due at those times.
+        // Due times that are added later are handled in the next batch.
         let heads = wake.take_due_priorities(now);
         let view = term.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
@@ -167,7 +172,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let selection = if began < turn_at { Selection::Front } else { Selection::OtherNamespaces };
         let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
         let Ok((round, kept)) = planned else {
-            // `offload` has logged any panic. Only the cache is lost.
+            // Planning panicked, and `offload` has logged the panic. Continue with a new planner, which only loses cached data.
             planner = Planner::new(term.zones.clone());
             wake.merge_earliest_due_times(heads);
             tokio::time::sleep(RETRY_DELAY).await;
@@ -201,9 +206,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation
-/// is written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the
-/// burst goes on without pauses.
+/// Pauses between the batches of a backlog, so that workers can finish the runs already created. This saves a fifth of the cost, because a
+/// run that ends soon after its creation is written to the database only once and never read back. There is no pause if work with a higher
+/// priority is due, or if the workers are eight or more batches behind.
 async fn wait_for_workers_to_catch_up(
     shared: &SharedNodeState,
     wake: &TickerWaker,
@@ -221,7 +226,7 @@ async fn wait_for_workers_to_catch_up(
     }
 }
 
-/// Sleeps until a head is due.
+/// Sleeps until the earliest known due time of any priority.
 async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
     loop {
         let first = wake.heads.lock().values().min().copied();
@@ -237,7 +242,7 @@ async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
     }
 }
 
-/// How much of a round took effect. The rest is read again.
+/// How much of a batch was applied. Entries that were not applied are read again for the next batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DueBatchOutcome {
     All,
@@ -245,7 +250,7 @@ enum DueBatchOutcome {
     Nothing,
 }
 
-/// Proposes a round. Runs that fit into free slots are assigned in the same log entry.
+/// Proposes the commands for a batch of work that has become due. Runs that fit into free worker slots are assigned in the same log entry.
 async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutcome {
     let mut items = Vec::with_capacity(4 + round.others.len());
     let mut placed = Vec::new();
@@ -279,7 +284,7 @@ async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutco
     }
     for result in results {
         match result {
-            // The other runs are read again.
+            // Only some of the due runs were handled. The remaining runs are read again for the next batch.
             Ok(Reply::Count { more: true, .. }) => (done, not_done) = (done + 1, not_done + 1),
             Ok(_) => done += 1,
             Err(e) => {
@@ -295,7 +300,8 @@ async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutco
     }
 }
 
-/// Reserves slots for the runs that fit free ones. Runs of several namespaces are left to the dispatcher, which gives each its share.
+/// Reserves free worker slots for as many of the runs as possible. If the runs belong to several namespaces, it reserves nothing, and the
+/// dispatcher shares the slots fairly instead.
 fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
     if runs.windows(2).any(|pair| pair[0].1.namespace != pair[1].1.namespace) {
         return Vec::new();
@@ -303,7 +309,7 @@ fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, WorkerRequirements)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
-        // Skip this run id if a manually triggered run has taken it meanwhile.
+        // The run id is only a prediction. Skip it if a manually triggered run has taken that id meanwhile.
         if slots.holds(session, run) {
             return None;
         }
@@ -313,7 +319,8 @@ fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec
     runs.iter().take(ITEMS_PER_COMMAND_MAX).filter_map(place).collect()
 }
 
-/// Counts what a fire of `due` items has recorded. Returns how many of them had no effect; they are planned again.
+/// Updates the metrics from the result of a `Fire` command that had `due` items. Returns the number of items that were not applied and must
+/// be planned again.
 fn record_fire_result(
     counters: &Counters,
     term: u64,
@@ -338,7 +345,7 @@ fn record_fire_result(
 
 struct Planner {
     zones: Arc<SystemZones>,
-    /// Time zone data version of the cached entries.
+    /// Version of the time zone data with which the cached schedules and calendars were compiled.
     zone_data: String,
     recurrences: RecurrenceCache,
     calendars: CalendarCache,
@@ -383,7 +390,7 @@ impl Planner {
                     self.plan_entry(view, entry, firing_since, now, &mut round)?;
                 }
             }
-            // The front is still due.
+            // Mark the batch as full, because the skipped entries at the front of the queue are still due.
             return Ok(DueBatch { full: true, heads, ..round });
         }
         for (priority, head) in heads.into_iter().rev() {
@@ -399,7 +406,7 @@ impl Planner {
         Ok(round)
     }
 
-    /// Adds the due entries of a range to the round, as far as they fit. Returns the due time of the first other one.
+    /// Adds as many due entries from a key range as fit into the batch. Returns the due time of the first entry that was not added.
     fn add_due_entries_in_range(
         &mut self,
         view: &impl View,
@@ -460,12 +467,12 @@ impl Planner {
         let calendars = self.calendars.for_task(view, &*self.zones, &status)?;
         let alone = |why: &dyn std::fmt::Display| {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
-            // Later occurrences are found once the search works again.
+            // Plan only the occurrence that is due now. Later occurrences are found when the search is retried successfully.
             let NextRun::At(cursor) = status.next else { return None };
             plan_single_occurrence(id, &status, &calendars, retry_search_later(cursor, now), as_of)
         };
         let item = if status.kind != ScheduleKind::Periodic {
-            // The definition is read only if the task is late.
+            // Skip the check for a grace period unless the task is late, because the check must read the task's definition.
             let in_time = decision_time_without_grace(&status, now);
             let is_spared = in_time < as_of && state::task(view, id)?.is_some_and(|task| !task.spec.has_grace_period());
             let as_of = if is_spared { in_time } else { as_of };
@@ -500,7 +507,7 @@ impl Planner {
         id: TaskId,
         status: &TaskStatus,
     ) -> Result<Result<Recurrence, Rejection>, StorageFault> {
-        // The error is what this function returns instead of a schedule: a fault, or a rejection.
+        // The closure's error type is itself a `Result`: `Err` holds a storage fault, and `Ok` holds the rejection of an invalid schedule.
         let compile = || compile_schedule(&read_waiting_task(view, id).map_err(Err)?.spec, &*self.zones).map_err(Ok);
         match self.recurrences.get_or_compile((id, status.generation), compile) {
             Ok(recurrence) => Ok(Ok(recurrence)),
@@ -521,14 +528,14 @@ impl Planner {
         let anew = |compiled: Recurrence| {
             let mut due = Occurrences::new(&compiled, &calendars);
             let next = run_time_on_resume(&due, now);
-            // A pause is recorded as one range, with the occurrences that calendars close.
+            // All occurrences during the pause are recorded as one missed range, including occurrences that a calendar excludes.
             (next, missed_during_pause(status, &mut due, now))
         };
         let found = compiled.and_then(|compiled| catch_panic(|| anew(compiled)));
         Ok(found.unwrap_or_else(|| (retry_search_later(now, now), None)))
     }
 
-    /// Continues a search that gave up, from where it stopped.
+    /// Resumes a search for a task's next run time that was abandoned earlier. It continues after `searched_until`.
     fn resume_next_run_search(
         &mut self,
         view: &impl View,
@@ -558,24 +565,26 @@ fn read_waiting_status(view: &impl View, id: TaskId) -> Result<TaskStatus, Stora
         .ok_or_else(|| StorageFault::Inconsistent(format!("waiting task {id} has no record")))
 }
 
-/// Returns the definition of a task in the waiting queue, which must have one.
+/// Returns the definition of a task in the waiting queue. A missing definition is a storage fault.
 fn read_waiting_task(view: &impl View, id: TaskId) -> Result<Task, StorageFault> {
     state::task(view, id)?.ok_or_else(|| StorageFault::Inconsistent(format!("task {id} waits and has no definition")))
 }
 
-/// Returns the result for a search that failed: try again later.
+/// Returns the `NextRun` value to store if the search for a task's next run time has failed. The value schedules another search.
 pub(crate) fn retry_search_later(searched_until: Timestamp, now: Timestamp) -> NextRun {
     NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
 }
 
-/// Returns the runs that a fire will create and that can be assigned in the same log entry. `apply` rejects wrong guesses.
+/// Predicts the runs that `item` will create, and returns the runs that can be assigned in the same log entry. If a prediction is wrong,
+/// `apply` rejects that assignment.
 fn immediately_assignable_runs(
     status: &TaskStatus,
     item: &FireItem,
     firing_since: Timestamp,
 ) -> impl Iterator<Item = (RunId, WorkerRequirements)> {
     let idle = status.live.is_empty() && status.deferred.is_empty();
-    // The dispatcher handles runs that need group capacity, and runs that catch up on missed occurrences.
+    // Leave a run to the dispatcher if it needs capacity in a group, or if it must wait its turn while the task catches up on missed
+    // occurrences.
     let policy = &status.policy.run;
     let missed = |at: &&Timestamp| {
         status.kind == ScheduleKind::Periodic && firing_since.millis_since(**at) >= MISSED_THRESHOLD_MS

@@ -1,10 +1,11 @@
-//! Turns for the namespaces that wait behind the backlog of another one.
+//! Keeps one namespace's backlog from starving other namespaces.
 //!
-//! The waiting queue is ordered by priority and time, so one namespace with more due tasks than the leader can fire would keep all others
-//! waiting for ever. While a backlog lasts, some rounds therefore leave out the namespace at its front.
+//! The waiting queue is ordered by priority and time. A namespace with more due tasks than the leader can fire would therefore block all
+//! other namespaces forever. To prevent that, some batches during a backlog skip the namespace at the front of the queue. Such a batch is
+//! called a *turn*.
 //!
-//! Keys have no namespace, so such a round searches a part of the due entries, and the next one continues there. The search goes backwards
-//! in time: a task that is fired moves forwards, so it cannot keep the search from ending.
+//! The queue's keys do not contain the namespace, so a turn scans a limited number of due entries, and the next turn continues from there.
+//! The scan goes backwards in time. A fired task moves to a later due time, so it cannot keep the scan from finishing.
 
 use super::{EarliestDueByPriority, decode_entry, read_waiting_status};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
@@ -14,20 +15,23 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Duration of a backlog before the first turn, and between two turns.
+/// Interval between turns. A turn is a batch reserved for the namespaces that are waiting behind another namespace's backlog. The first
+/// turn comes one interval after the backlog begins.
 pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(250);
-/// Entries that one turn searches. Each costs a read, also when only one namespace exists.
+/// Maximum number of due entries that one turn scans to find tasks that wait behind another namespace's backlog. Each scanned entry costs a
+/// read, even if only one namespace exists.
 const SEARCHED_ENTRIES_MAX: usize = 4 * ITEMS_PER_COMMAND_MAX;
 
-/// The search for the entries of other namespaces.
+/// State of the scan for due entries that wait behind another namespace's backlog.
 #[derive(Default)]
 pub(super) struct Turns {
-    /// Priority and key at which the last turn has stopped.
+    /// Priority and key at which the previous scan stopped.
     position: Option<(i8, Vec<u8>)>,
 }
 
 impl Turns {
-    /// Returns the due entries of the next turn. Their namespaces alternate, because a round may take only the first entries.
+    /// Returns the next due entries, skipping the namespace that is at the front of the queue. The result alternates between namespaces for
+    /// fairness, because only its first entries may fit into the batch.
     pub(super) fn next_entries(
         &mut self,
         view: &impl View,

@@ -1,4 +1,4 @@
-//! The worker's end of a stream, played by the leader for a worker that polls.
+//! Adapts a polling worker to the streaming protocol, by emulating the worker's end of a stream inside the leader.
 
 use super::AttemptKey;
 use super::readers::OutputReaders;
@@ -27,17 +27,19 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-/// Longest wait of a poll whose worker holds attempts. It is short, because the worker counts its lease from when it sent its last
-/// confirmed poll, which can be two waits ago.
+/// Longest time that the leader holds a poll open while the worker has attempts. It must be short, because the worker counts its lease from
+/// the moment it sent the last poll that the leader confirmed. The next confirmation can take twice this time: one wait for that poll, and
+/// one for the next.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Size of the starts in one reply, which must pass a slow link in time. The next poll gets the others.
+/// Maximum total size of the runs that one poll reply tells a worker to start. The limit lets the reply arrive in time even over a slow
+/// network. The remaining runs are sent in the next reply.
 const START_BYTES_MAX: usize = 256 * 1024;
-/// Longest wait of a run that must be alone for the end of its worker's other runs. The worker's free slots stay empty meanwhile.
+/// A run that must execute alone waits at most this long for its worker's other runs to end. The worker's free slots stay unused meanwhile.
 const LONE_RUN_WAIT_MS_MAX: i64 = 60_000;
 
-/// A checked poll.
+/// A validated poll request.
 pub(super) struct Poll {
-    /// The worker's Hello, without the list of held attempts.
+    /// The worker's `Hello` message. Its list of attempts has been moved to `running`.
     hello: Hello,
     running: BTreeSet<AttemptKey>,
     ended: BTreeSet<AttemptKey>,
@@ -101,23 +103,24 @@ fn to_wire((token, run): &AttemptKey) -> Attempt {
     attempt_to_wire(*run, *token)
 }
 
-/// An open session, and the leader's messages that its worker has not shown to have received.
+/// A polling worker's open session, together with the leader's messages that the worker has not yet acknowledged.
 pub(super) struct PolledConnection {
     term: Arc<LeaderTerm>,
     hello: Hello,
     worker: WorkerConnection,
     messages: mpsc::Receiver<Result<ToWorker, Status>>,
-    /// No poll was answered yet.
+    /// True until the first poll on this connection is answered.
     is_new: bool,
-    /// The last reply has freed a slot. The next poll is confirmed at once, so that a start need not wait for that.
+    /// Whether the last reply freed a slot, which makes it likely that the worker gets a new run. If so, the next poll's quorum check
+    /// starts at once, so that the run does not have to wait for it.
     expects_start: bool,
-    /// Newest poll that a quorum has confirmed.
+    /// Sequence number of the newest poll for which a quorum has confirmed this node's leadership.
     confirmed_seq: Option<u64>,
-    /// Assigned attempts that the worker has not listed.
+    /// Attempts that are assigned to the worker but have not yet appeared in any of its polls.
     offered: BTreeMap<AttemptKey, pb::Run>,
-    /// Running attempts of the last poll.
+    /// The attempts that the worker listed as running in its last poll.
     running: BTreeSet<AttemptKey>,
-    /// Attempts to stop, and whether a reply has named them.
+    /// Attempts that the worker must stop. The value is true once a reply has told the worker so.
     stopping: BTreeMap<AttemptKey, bool>,
     recorded: BTreeSet<AttemptKey>,
     readers: OutputReaders,
@@ -156,9 +159,10 @@ impl PolledConnection {
         self.hello == poll.hello && !self.worker.link.is_closed()
     }
 
-    /// Passes a poll on, and waits for its confirmation and for news. It can be dropped at any wait.
+    /// Handles a poll as if it were a stream message. The reply waits until there is something to tell the worker, or the poll's wait time
+    /// is over. In both cases, a quorum must first confirm this leader. The future is safe to cancel at any await point.
     pub(super) async fn answer(&mut self, mut poll: Poll) -> Result<PollReply, Status> {
-        // A worker that has just found the leader needs its contact confirmed at once.
+        // Do not hold the first poll open, because a worker that has just found the leader needs a prompt reply to renew its lease.
         let until = Instant::now() + if self.is_new { Duration::ZERO } else { poll.longest_wait() };
         self.receive_queued(&poll);
         let message = self.accept(&mut poll);
@@ -189,7 +193,8 @@ impl PolledConnection {
         Err(closed_error())
     }
 
-    /// Closes the session. First refuses the attempts that never arrived, because a granted one would be LOST.
+    /// Closes the session. It first rejects, on the worker's behalf, the attempts that the worker never received. Otherwise an attempt that
+    /// already has permission to start would become LOST.
     async fn leave(&mut self, mut poll: Poll) -> Result<(), Status> {
         poll.ended.extend(self.offered.keys());
         let refuse = |key| pb::Nack { attempt: Some(to_wire(key)), reason: "it has left".to_owned() };
@@ -202,10 +207,11 @@ impl PolledConnection {
         Ok(())
     }
 
-    /// Notes what the worker holds, and returns the poll as a message of a stream.
+    /// Records which attempts the worker has, and converts the poll into the equivalent stream message.
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
         let view = self.term.replica.shared_view();
-        // Check newly listed attempts against the tables: a delayed poll that did not list them may have opened the session.
+        // Check newly listed attempts against the tables. The session may have been opened by an older, delayed poll that did not list
+        // these attempts.
         for key @ (token, run) in poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key)) {
             let run = state::read_run(&view, *run).or_stop();
             if decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
@@ -231,7 +237,8 @@ impl PolledConnection {
             }
         }
         let before = std::mem::replace(&mut self.running, poll.running.clone());
-        // Report attempts that the worker no longer lists as lost. Otherwise their runs would hang for as long as the worker polls.
+        // If the worker's previous poll listed an attempt and this poll does not, report that attempt as lost. Otherwise its run would hang
+        // for as long as the worker keeps polling.
         completed.extend(before.iter().filter(|key| !poll.lists(key)).map(report_forgotten));
         FromWorker {
             completed,
@@ -260,7 +267,8 @@ impl PolledConnection {
         }
     }
 
-    /// Takes a message of the leader. A grant only ends the wait: the tables say which attempts may start.
+    /// Stores a message from the leader for the next poll reply. Grants (permissions to start) are not stored and only wake the waiting
+    /// poll, because `find_starts` reads them from the tables.
     fn receive(&mut self, message: ToWorker, poll: &Poll) {
         self.confirmed_seq = self.confirmed_seq.max(message.heartbeat_ack.map(|ack| ack.seq));
         self.recorded.extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
@@ -276,17 +284,18 @@ impl PolledConnection {
         }
     }
 
-    /// Whether the worker must hear of something other than a start.
+    /// Whether there is anything new to tell the worker, apart from runs to start.
     fn has_news(&self) -> bool {
         !self.recorded.is_empty() || self.stopping.values().any(|is_told| !is_told) || self.readers.has_new()
     }
 
-    /// Returns the offered attempts that may start according to the tables, and asks for the grants that others need.
+    /// Returns the offered attempts that may start according to the tables. For attempts that still need a grant (permission to start), it
+    /// requests the grant.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
         let (mut start, mut bytes, mut message) = (Vec::new(), 0, FromWorker::default());
         let view = self.term.replica.shared_view();
-        // Grant nothing to the poll that created the session. It may be a delayed poll of a worker that has left, and a granted run would
-        // become LOST.
+        // Request no grants during the poll that created the session. That poll may have been delayed until after its worker left, and a
+        // run with a grant (permission to start) would then become LOST.
         let may_grant = !self.is_new || self.worker.opened_at_position != self.worker.session.0;
         let has_several = self.running.len() + self.offered.len() > 1;
         self.offered.retain(|key @ (token, run), offer| {
@@ -334,7 +343,8 @@ fn closed_error() -> Status {
     status::failure(FailureKind::OutcomeUnknown, "the leader has changed, or the session has expired; poll again")
 }
 
-/// Returns the report for an attempt that its worker has stopped listing. It has no effect on an attempt that is recorded.
+/// Builds a "lost" report for an attempt that its worker has stopped listing. The report has no effect if the attempt's result is already
+/// recorded.
 fn report_forgotten(key: &AttemptKey) -> pb::Completed {
     pb::Completed {
         attempt: Some(to_wire(key)),

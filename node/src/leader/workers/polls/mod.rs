@@ -1,10 +1,12 @@
-//! Workers that poll. To the rest of the leader, each looks like a worker with a stream.
+//! Workers that poll. To the rest of the leader, a polling worker looks like a streaming worker.
 //!
-//! A poll states all that its worker holds. This module keeps the polls of each worker in order, and ends the connection of a worker that
-//! has stopped polling. [`connection`] turns a poll into the messages of a stream, and the leader's messages into the reply.
+//! Each poll lists all attempts that the worker currently has. This module keeps the polls of each worker in order, and ends the connection
+//! of a worker that has stopped polling. [`connection`] turns a poll into the messages of a stream, and the leader's messages into the
+//! reply.
 //!
-//! The worker remembers no tokens. It starts none twice because it uses only the reply to its newest poll, and because that reply is
-//! checked against the tables after a quorum has confirmed this leader. `tests/tests/model/polls.rs` shows that both are needed.
+//! The worker does not remember past attempt tokens. Two rules keep it from starting an attempt twice. First, it uses only the reply to its
+//! newest poll. Second, that reply is checked against the tables after a quorum has confirmed this leader. `tests/tests/model/polls.rs`
+//! shows that both rules are needed.
 
 mod connection;
 mod readers;
@@ -26,24 +28,26 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// A worker gets no more runs after one to two such intervals without a poll. Its session stays.
+/// Interval between checks for workers that have stopped polling. After one to two intervals without a poll, a worker gets no more runs,
+/// but its session stays open.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest poll. Its worker gives it up after 4 s.
+/// Timeout for answering a poll. It is below the 4 s after which the worker abandons the poll.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(3500);
-/// Retry delay for a worker beyond the limit.
+/// Retry delay for a worker that is rejected because too many workers are polling.
 const RETRY_AFTER_MS: u64 = 1000;
 
-/// An attempt. The token comes first, so that attempts are sorted in the order of their assignment.
+/// Identifies an attempt. The token comes first, so that attempts sort in the order in which they were assigned.
 type AttemptKey = (AttemptToken, RunId);
-/// Identifies a polling worker by caller and journal. With another token it must open its session again, so that `apply` checks its rights.
+/// Identifies a polling worker by its principal and journal id. If the worker switches to another access token, it must therefore reopen
+/// its session, and `apply` checks its rights again.
 type PollerKey = (Principal, u128);
-/// The connection of a worker. One poll at a time has it.
+/// A polling worker's connection. The mutex lets only one poll use it at a time.
 type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
 
-/// The polling workers of a term.
+/// The workers that poll the leader during one leader term.
 pub(crate) struct Pollers {
     newest: Mutex<BTreeMap<PollerKey, Poller>>,
-    /// Limits the number of polling workers. Each token has a share.
+    /// Limits the number of polling workers. Each access token may use only a share of the limit.
     permits: Pool,
 }
 
@@ -54,9 +58,9 @@ impl Pollers {
 }
 
 struct Poller {
-    /// Number of the newest poll.
+    /// Sequence number of the worker's newest poll.
     seq: u64,
-    /// Cancelled when that poll is answered, replaced or abandoned.
+    /// Cancelled when the newest poll is answered, replaced or abandoned.
     ended: CancellationToken,
     connection: SharedConnection,
 }
@@ -89,7 +93,7 @@ fn replaced_error() -> Status {
     status::failure(FailureKind::WrongState, "another poll of this instance has the same or a higher seq")
 }
 
-/// Makes a poll the newest of its worker, and ends the one before.
+/// Registers a poll as its worker's newest poll, and cancels the previous poll. Returns the worker's connection.
 fn register_poll(
     term: &Arc<LeaderTerm>,
     key: PollerKey,
@@ -115,7 +119,8 @@ fn register_poll(
     Ok(connection)
 }
 
-/// Drops a worker's connection once two checks have found the same ended poll.
+/// Drops a worker's connection once the worker has stopped polling. The worker counts as stopped if its newest poll has finished at one
+/// check, and no newer poll has arrived by the next check.
 async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _permit: Permit) {
     let mut last_ended = None;
     loop {

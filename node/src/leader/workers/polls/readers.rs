@@ -1,4 +1,5 @@
-//! Readers of the output of a polling worker. The worker sends the end of an output while a reader waits, so the leader keeps none.
+//! Serves requests for run output from a polling worker. While a reader is waiting, the worker includes the tail of the output in its
+//! polls, so the leader does not need to store any output.
 
 use super::AttemptKey;
 use crate::leader::workers::link::Link;
@@ -12,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long to wait for a worker's output, in addition to the reader's own wait, before assuming that there is none.
+/// How long to wait for a worker's output before assuming that none exists. This is added to the wait time that the reader requested.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Reader {
     attempt: AttemptKey,
     request: OutputRequest,
-    /// End of its wait for new output.
+    /// The time at which the reader stops waiting for new output.
     until: Instant,
 }
 
@@ -34,7 +35,8 @@ impl OutputReaders {
         Self { link, waiting: Vec::new(), has_new: false }
     }
 
-    /// Adds a reader of a running attempt. Others are sent to the record of their run.
+    /// Queues a request for the output of a running attempt. If the attempt is not running, the reply is `NotFound`, so that the reader
+    /// falls back to the output in the run's record.
     pub(super) fn add(&mut self, view: &impl View, request: OutputRequest, running: &BTreeSet<AttemptKey>) {
         let run = run_id_from_wire(request.run).ok().and_then(|run| state::read_run(view, run).or_stop());
         let newest = run.filter(|run| run.attempts_count == request.attempt_number);
@@ -47,7 +49,7 @@ impl OutputReaders {
         self.has_new = true;
     }
 
-    /// Whether a reader has come since the last announcement.
+    /// Whether a reader was added since the last call to `announce`.
     pub(super) fn has_new(&self) -> bool {
         self.has_new
     }
@@ -58,7 +60,8 @@ impl OutputReaders {
         self.waiting.iter().map(|reader| reader.attempt).collect()
     }
 
-    /// Answers the readers of an attempt, unless they have read all and may wait for more.
+    /// Sends `tail` to the readers that wait for this attempt's output. A reader that already has all the output keeps waiting, until its
+    /// wait time is over or the attempt ends.
     pub(super) fn deliver(&mut self, attempt: AttemptKey, tail: &OutputTail, has_ended: bool) {
         let size = tail.size.max(tail.data.len() as u64);
         let first = size - tail.data.len() as u64;
@@ -78,7 +81,7 @@ impl OutputReaders {
         }
     }
 
-    /// Answers the readers of attempts that have ended, or whose worker sends no output.
+    /// Replies `NotFound` to each reader whose attempt has ended, or whose worker has not sent any output in time.
     pub(super) fn expire(&mut self, running: &BTreeSet<AttemptKey>) {
         let is_over =
             |reader: &mut Reader| !running.contains(&reader.attempt) || reader.until.elapsed() >= OUTPUT_TIMEOUT;

@@ -1,6 +1,7 @@
 //! The session registry: connected workers, their free slots and their leases.
 //!
-//! Each term rebuilds it from the tables. The lock is held for some reads of the tables at most, never across an await.
+//! The registry is rebuilt from the tables at the start of each term. Its lock is held for at most a few table reads, and never across an
+//! await.
 
 mod slots;
 
@@ -29,18 +30,22 @@ use tokio::sync::Notify;
 pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_LEASE_MS);
 /// Heartbeat interval of workers.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
+/// The lease duration that the leader enforces. It is longer than the duration announced to workers: it allows for clock rates that differ
+/// by up to 1 %, and adds a safety margin.
 const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
-/// Extra lease time per session when all workers reconnect at once. The leader needs about half of this to accept one connection.
+/// When all workers reconnect at once, each lease is extended by this time multiplied by the number of sessions. The leader needs about
+/// half of this time to accept one connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
-/// A worker has missed a heartbeat after this time.
+/// If a worker has been silent for this long, it has missed a heartbeat.
 const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
-/// If two confirmations of the quorum are further apart than this, the gap is not counted against workers: this node was frozen or had no
-/// quorum.
+/// If two quorum confirmations are further apart than this, this node was frozen or had no quorum. The gap then does not count against the
+/// workers' leases.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
-/// Interval at which the length of a silence is committed, so that a new leader continues from it.
+/// While a worker is silent, the leader regularly commits how long the silence has lasted, so that a new leader can keep counting from
+/// there. This is the interval between these commits.
 const WORKER_SILENCE_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before a new leader first commits the length of a silence. It is short, so that silence adds up even over short terms.
+/// Delay before a new leader first commits how long a worker has been silent. It is short, so that the recorded silence keeps growing even
+/// if leaders change often.
 const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
 
 /// Session state that only the leader has.
@@ -48,7 +53,7 @@ const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct SessionContact {
     /// The worker has an open stream.
     pub(crate) connected: bool,
-    /// The worker takes no new runs, by its own decision.
+    /// The worker itself has announced that it takes no new runs.
     pub(crate) leaving: bool,
     /// Time since the worker's last confirmed heartbeat.
     pub(crate) ago: Duration,
@@ -61,34 +66,36 @@ pub(crate) struct SessionParams {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) dedicated: bool,
     pub(crate) slots: u32,
-    /// Runs that it takes beyond its slots.
+    /// Number of extra runs that the worker accepts in advance while all its slots are busy.
     pub(crate) prefetch: u32,
     pub(crate) queues: BTreeSet<String>,
     pub(crate) namespaces: AllowList,
-    /// Takes no new runs.
+    /// Whether the session gets no new runs.
     pub(crate) draining: bool,
-    /// Log position of the latest opening. An expiry command names this position.
+    /// Log position at which the session was last opened. `SessionExpire` includes this position, so that it cannot expire a session that
+    /// was reopened since.
     pub(crate) opened_at_position: AttemptToken,
 }
 
 struct SessionEntry {
     params: SessionParams,
-    /// Runs that have a slot, with their attempts. Those without one are being assigned.
+    /// The runs that occupy this worker's slots. A slot has no attempt token yet while its run is still being assigned.
     held: HashMap<RunId, slots::HeldSlot>,
-    /// The held run, if any, that is isolated because it is suspected of crashing workers.
+    /// The run on this worker that is suspected of crashing workers, and how that run is isolated. `None` if there is no such run.
     suspect: Option<(RunId, Isolation)>,
-    /// Slots of [`Reservation`]s.
+    /// Number of slots that [`Reservation`]s occupy.
     reserved: u32,
-    /// Latest progress of those runs' attempts.
+    /// The latest progress report for each run on this worker, with the token of the attempt that sent it.
     progress: HashMap<RunId, (AttemptToken, Progress)>,
 
-    /// An operator has drained it.
+    /// Whether an operator has drained the worker, so that it gets no new runs.
     is_drained: bool,
     lease: Lease,
     link: Option<Arc<Link>>,
 }
 
-/// A slot for a run whose id is not known yet. Drop it when its proposal is answered; from then on, the attempt has the slot.
+/// A worker slot that is reserved for a run whose id is not known yet. Drop the reservation when the proposal that creates the run has been
+/// answered. From then on, the assigned attempt occupies the slot.
 pub(crate) struct Reservation<'a> {
     registry: &'a WorkerRegistry,
     pub(crate) session: SessionId,
@@ -96,22 +103,22 @@ pub(crate) struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        // The dispatcher frees the slot once it has seen the effects of the proposal.
+        // Do not free the slot here. The dispatcher frees it after it has processed the proposal's effects, which include the new attempt.
         self.registry.state.lock().ended_reservations.push(self.session);
         self.registry.slots_changed.notify_one();
     }
 }
 
-/// The leader's count of a worker's silence.
+/// Tracks how long the leader has had no confirmed heartbeat from a worker.
 #[derive(Clone, Copy)]
 struct Lease {
-    /// Start of the count, in time since boot.
+    /// The time from which the worker's silence is measured, as time since boot.
     since: Duration,
-    /// Silence that was counted before `since`.
+    /// How long the worker had already been silent before `since`, for example under an earlier leader.
     before: Duration,
-    /// Silence at which the next `SessionExpire` is due.
+    /// The next `SessionExpire` is proposed once the worker has been silent for this long.
     due: Duration,
-    /// The session's lease has expired. Only a new opening ends the silence.
+    /// Whether the session's lease has expired. If so, heartbeats no longer renew it, and the worker must reopen the session.
     expired: bool,
 }
 
@@ -120,13 +127,14 @@ impl Lease {
         Self { since, before: Duration::ZERO, due: LEASE_WITH_MARGIN, expired: false }
     }
 
-    /// Returns a full lease that also covers the wait behind the other sessions.
+    /// Returns a full lease plus extra time per session, because a worker may have to wait while all other workers reconnect.
     fn with_reconnect_time(since: Duration, sessions: usize) -> Self {
         let wait = RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
         Self { due: LEASE_WITH_MARGIN.saturating_add(wait), ..Self::with_full_duration(since) }
     }
 
-    /// Continues the count of an earlier leader.
+    /// Returns an expired lease for a worker that had already lost contact under an earlier leader. The time without contact continues from
+    /// the value that this earlier leader recorded in `silence`.
     fn from_recorded_silence(since: Duration, silence: WorkerContactLoss) -> Self {
         let before = Duration::from_millis(silence.ms);
         Self { since, before, due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY), expired: true }
@@ -137,13 +145,14 @@ impl Lease {
     }
 }
 
-/// A `SessionExpire` that is due.
+/// The data for a `SessionExpire` command that must be proposed now.
 pub(crate) struct DueSessionExpiry {
     pub(crate) session: SessionId,
     pub(crate) opened_at_position: AttemptToken,
     pub(crate) worker: String,
     pub(crate) silence: Duration,
-    /// The session's own lease has just expired.
+    /// True if the session's lease has just expired. It is false for the follow-up commands that are proposed while the worker stays
+    /// silent.
     pub(crate) is_first: bool,
 }
 
@@ -158,33 +167,34 @@ pub(crate) struct PendingHeartbeat {
 struct State {
     /// Names of drained workers. They get no new runs in any session.
     drained: BTreeSet<String>,
-    // Ordered, so that plans are deterministic.
+    // An ordered map, so that the assignment of runs is deterministic.
     sessions: BTreeMap<SessionId, SessionEntry>,
     by_name: BTreeMap<String, BTreeSet<SessionId>>,
     index: slots::FreeSlotIndex,
     shares: slots::SlotShares,
     ended_reservations: Vec<SessionId>,
     beats: BTreeMap<SessionId, PendingHeartbeat>,
-    /// When the quorum was last known to exist, in time since boot.
+    /// The last time at which a quorum was confirmed, as time since boot.
     quorum_at: Duration,
     /// Set when the term ends: the next leader's address, or an empty string if unknown.
     closed: Option<String>,
 }
 
-/// The leader's table of workers, see the module docs.
+/// The leader's in-memory table of worker sessions, with their connections, slots and leases.
 pub(crate) struct WorkerRegistry {
     clock: Arc<Clock>,
     state: Mutex<State>,
     /// Notified when a heartbeat waits for confirmation.
     pub(crate) beat: Notify,
-    /// Notified when news for a polling worker wait for that confirmation.
+    /// Notified when a heartbeat must be confirmed without delay, because the reply to a polling worker is waiting for it.
     pub(crate) urgent_beat: Notify,
     /// Notified when a slot was freed outside of the dispatcher.
     pub(crate) slots_changed: Notify,
 }
 
 impl WorkerRegistry {
-    /// Reads the live sessions from the tables. Each gets a full lease, unless that has expired under an earlier leader.
+    /// Builds the registry from the sessions in the tables. Each session gets a full lease, unless its lease already expired under an
+    /// earlier leader.
     pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, StorageFault> {
         let now = clock.since_boot();
         let mut state = State { quorum_at: now, drained: state::drained_worker_names(view)?, ..State::default() };
@@ -221,9 +231,10 @@ impl WorkerRegistry {
         self.state.lock().sessions.len()
     }
 
-    /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if the term is over.
+    /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if this leader's term is over.
     ///
-    /// The view is taken under the lock, so that it is not older than any effect that the slots have seen.
+    /// `view` is called while the lock is held, so that the tables it returns are at least as current as the in-memory state of the
+    /// workers' slots.
     pub(crate) fn attach_link<V: View>(
         &self,
         id: SessionId,
@@ -236,7 +247,7 @@ impl WorkerRegistry {
             link.send_and_close(redirect_message(leader.clone()));
             return Ok(false);
         }
-        // The opening was just committed.
+        // The command that opened the session was just committed, which proves that a quorum exists.
         let now = self.clock.since_boot();
         state.record_quorum(now);
         let known = state.remove(id);
@@ -256,8 +267,9 @@ impl WorkerRegistry {
         Ok(true)
     }
 
-    /// Returns the sessions of other workers of the same namespaces that are connected under this name. A disconnected one does not count:
-    /// it may be the same worker with a new journal. Between workers of different namespaces, `apply` decides.
+    /// Returns the sessions of other connected workers that have the same name and serve the same namespaces. Disconnected sessions are
+    /// ignored, because the same worker may be returning with a new journal. `apply` resolves name conflicts between workers that serve
+    /// different namespaces.
     pub(crate) fn namesakes(&self, worker: &str, journal: u128, namespaces: &AllowList) -> Vec<SessionId> {
         let state = self.state.lock();
         let is_namesake = |entry: &SessionEntry| {
@@ -267,17 +279,17 @@ impl WorkerRegistry {
         ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake)).collect()
     }
 
-    /// Removes a connection from its session, unless a newer one has replaced it.
+    /// Detaches `link` from its session. Does nothing if a newer connection has replaced `link`.
     pub(crate) fn detach_link(&self, id: SessionId, link: &Arc<Link>) {
         self.state.lock().update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
     }
 
-    /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
+    /// Stops assigning runs to a session after its worker has sent `Goodbye`. Does nothing if a newer connection has replaced `link`.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
         self.state.lock().update_session(id, |entry| entry.params.draining |= entry.uses_connection(link));
     }
 
-    /// Returns the connection state and lease start of a session.
+    /// Returns a session's connection state, and the time since its last confirmed heartbeat.
     pub(crate) fn session_contact_state(&self, id: SessionId) -> Option<SessionContact> {
         let state = self.state.lock();
         let entry = state.sessions.get(&id)?;
@@ -298,7 +310,8 @@ impl WorkerRegistry {
         }
     }
 
-    /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
+    /// Schedules the next `SessionExpire` for an expired session that still exists because some of its attempts have longer leases. Also
+    /// closes the connection, so that the worker must reopen the session.
     pub(crate) fn schedule_next_expiry(
         &self,
         id: SessionId,
@@ -345,7 +358,7 @@ impl WorkerRegistry {
         state.sessions.iter().filter_map(|(id, entry)| Some((*id, entry.link.clone()?))).collect()
     }
 
-    /// Returns the number of connected workers that take runs of users, their slots, and their free slots.
+    /// Returns the number of workers, their total slots and their free slots. Only connected workers that run users' tasks are counted.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
         let state = self.state.lock();
         let linked = state.sessions.values().filter(|entry| entry.link.is_some() && serves_users(&entry.params.queues));
@@ -354,7 +367,7 @@ impl WorkerRegistry {
         })
     }
 
-    /// Whether any connected worker could take such a run, if it had a free slot.
+    /// Whether any connected, undrained worker meets `demands`, regardless of whether it has a free slot.
     pub(crate) fn has_matching_worker(&self, demands: &WorkerRequirements) -> bool {
         let could =
             |entry: &SessionEntry| entry.link.is_some() && !entry.is_drained && entry.meets_requirements(demands);
@@ -366,7 +379,8 @@ impl WorkerRegistry {
         Slots(self.state.lock())
     }
 
-    /// Reserves a slot for a run that is about to be submitted, if one is free and no ready run waits for it.
+    /// Reserves a slot for a run that is about to be submitted. Returns `None` if no slot is free, or if ready runs may be waiting for the
+    /// free slots.
     pub(crate) fn reserve(&self, demands: &WorkerRequirements) -> Option<Reservation<'_>> {
         let mut slots = self.slots();
         let session = slots.choose_for_new_run(demands)?;
@@ -374,9 +388,10 @@ impl WorkerRegistry {
         Some(Reservation { registry: self, session })
     }
 
-    /// Stores an attempt's progress, if the run may have a slot of this session. That bounds memory.
+    /// Stores an attempt's progress. To bound memory use, the report is ignored unless the run could be occupying one of the session's
+    /// slots.
     ///
-    /// The worker can report before the dispatcher has seen the assignment. The slot is still a [`Reservation`] then.
+    /// A [`Reservation`] counts as such a slot, because the worker can report progress before the dispatcher has seen the assignment.
     pub(crate) fn record_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
         let mut state = self.state.lock();
         let Some(entry) = state.sessions.get_mut(&id) else {
@@ -395,14 +410,14 @@ impl WorkerRegistry {
         (*said_by == token).then(|| progress.clone())
     }
 
-    /// Stores a heartbeat until a quorum confirms it.
+    /// Stores a heartbeat until a quorum has confirmed that this node is still the leader.
     pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
         let beat = PendingHeartbeat { link: link.clone(), seq, received: self.clock.since_boot() };
         self.state.lock().beats.insert(id, beat);
         self.beat.notify_one();
     }
 
-    /// Takes the unconfirmed heartbeats, the newest one of each session.
+    /// Removes and returns the newest unconfirmed heartbeat of each session.
     pub(crate) fn take_heartbeats(&self) -> BTreeMap<SessionId, PendingHeartbeat> {
         std::mem::take(&mut self.state.lock().beats)
     }
@@ -412,7 +427,8 @@ impl WorkerRegistry {
         let mut state = self.state.lock();
         state.record_quorum(self.clock.since_boot());
         for (id, beat) in beats {
-            // The runs of an expired session are being taken back. Its worker must not take an acknowledgement for a new lease.
+            // Do not acknowledge heartbeats of an expired session. Its runs are being taken back, and the worker would treat an
+            // acknowledgement as a renewed lease.
             let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
                 continue;
             };
@@ -435,7 +451,8 @@ impl WorkerRegistry {
         state.sessions.values().any(|entry| entry.lease.worker_silence_duration(now) >= MISSED_HEARTBEAT_THRESHOLD)
     }
 
-    /// Returns the expiries that are due, and stops assigning runs to their sessions. A quorum has just confirmed this leader.
+    /// Returns the sessions that are due to expire, and stops assigning runs to them. Call this only right after a quorum has confirmed
+    /// this node's leadership.
     pub(crate) fn expire_due_leases(&self, now: Duration) -> Vec<DueSessionExpiry> {
         let mut state = self.state.lock();
         state.record_quorum(now);
@@ -461,7 +478,8 @@ impl WorkerRegistry {
 }
 
 impl State {
-    /// Notes that a quorum exists. After a time without a quorum, live sessions get a full lease, because no worker could renew its lease.
+    /// Records that this leader has a quorum. If the quorum was missing for a while, each live session gets a full new lease, because no
+    /// worker could renew its lease during that time.
     fn record_quorum(&mut self, now: Duration) {
         let last = self.quorum_at;
         self.quorum_at = last.max(now);
@@ -496,7 +514,7 @@ impl State {
         self.sessions.insert(id, entry);
     }
 
-    /// Removes a session, and returns it with its connection.
+    /// Removes a session. Returns its entry and its connection, if any.
     fn remove(&mut self, id: SessionId) -> Option<(SessionEntry, Option<Arc<Link>>)> {
         let link = self.update_session(id, |entry| entry.link.take())?;
         let entry = self.sessions.remove(&id)?;

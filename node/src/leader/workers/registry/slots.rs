@@ -1,9 +1,9 @@
-//! The slots of workers: which runs have them, and which worker gets the next run.
+//! Tracks which runs occupy the workers' slots, and chooses the worker for the next run.
 //!
-//! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue
-//! and load, so a choice does not depend on the number of workers, unless it needs certain labels.
+//! A run occupies a slot from the moment its assignment is planned until its end is reported or applied. Workers with free slots are
+//! indexed by queue and load. Choosing a worker therefore needs no scan of all workers, unless the run asks for certain labels.
 //!
-//! Each slot counts for the [share](crate::shared::shares) of its run's namespace.
+//! Each occupied slot counts towards the [share](crate::shared::shares) of its run's namespace.
 
 use super::{SessionEntry, State};
 use crate::shared::shares::{Permit, QuotaKey, Shares, Standing};
@@ -17,38 +17,41 @@ use sched_core::tables::View;
 use sched_core::workers::session::serves_queue;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Order in which workers get runs: those that only prefetch last, and the least loaded one first.
+/// Sort key for choosing a worker: whether it is full, its used slots, and its session. The least loaded worker comes first. Full workers,
+/// which can only prefetch runs, come last.
 type AssignmentRank = (bool, u32, SessionId);
 
 /// Workers with free slots.
 #[derive(Default)]
 pub(super) struct FreeSlotIndex {
-    /// By queue. The empty name stands for runs without one.
+    /// The available workers for each queue, best first. The empty name is used for runs that have no queue.
     by_queue: BTreeMap<String, BTreeSet<AssignmentRank>>,
     /// Workers that got a free slot since the dispatcher's last round.
     freed: BTreeSet<SessionId>,
-    /// The dispatcher knows runs that may fit free slots.
+    /// Whether the dispatcher still has unassigned ready runs that may fit the free slots.
     has_backlog: bool,
 }
 
-/// The slot of a run.
+/// A worker slot that a run occupies.
 pub(super) struct HeldSlot {
     /// The attempt's token; `None` while the run is being assigned.
     token: Option<AttemptToken>,
-    /// Permits that count this slot for its namespace and, if the run is a backfill, for the backfills.
+    /// The first permit counts this slot against the run's namespace. For a backfill run, the second permit also counts it among the slots
+    /// that backfills use.
     _permits: (Permit, Option<Permit>),
 }
 
-/// Who has the slots, and who may have how many.
+/// Counts the slots that each namespace and its backfills use, and holds the limit for each namespace.
 #[derive(Default)]
 pub(super) struct SlotShares {
     namespaces: Shares,
     backfills: Shares,
-    /// The rule `running_max` of all namespaces with rules. Empty if none has a limit.
+    /// The `running_max` limit of each namespace that has rules. The map is empty if no namespace has a limit.
     limits: BTreeMap<QuotaKey, Option<u64>>,
 }
 
-/// Returns the key under which the backfills of a namespace that need the same workers are counted.
+/// Returns the key for counting the slots that backfill runs use. Runs share a key if they are in the same namespace and need the same
+/// workers.
 fn backfill_key(demands: &WorkerRequirements) -> QuotaKey {
     let workers = (&demands.queue, &demands.placement.require, &demands.worker);
     QuotaKey::from_name(&format!("{} {workers:?}", demands.namespace))
@@ -91,7 +94,8 @@ impl SessionEntry {
         (has_place && !self.is_drained && !has_lone_run).then_some((self.free_slots() == 0, self.used_slots(), id))
     }
 
-    /// Forgets the progress of runs without a slot, once no reservation can turn out to be theirs.
+    /// Drops the progress reports of runs that occupy no slot. Does nothing while a slot is reserved, because the reservation may belong to
+    /// such a run.
     fn forget_progress_of_runs_without_slot(&mut self) {
         if self.reserved == 0 {
             self.progress.retain(|run, _| self.held.contains_key(run));
@@ -100,7 +104,7 @@ impl SessionEntry {
 }
 
 impl State {
-    /// Replaces the attempts of a session with those that the tables list. Planned ones stay.
+    /// Reloads a session's attempts from the tables. Slots for assignments that are planned but not yet applied are kept.
     pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), StorageFault> {
         let (mut attempts, mut suspect) = (Vec::new(), None);
         for run in state::runs_held_by(view, id)? {
@@ -120,7 +124,7 @@ impl State {
         Ok(())
     }
 
-    /// Changes a session, and updates the index. `change` must leave its queues alone.
+    /// Applies `change` to a session, and updates the index of free slots. `change` must not modify the session's queues.
     pub(super) fn update_session<T>(
         &mut self,
         id: SessionId,
@@ -157,12 +161,12 @@ impl State {
     }
 }
 
-/// The locked slots of all workers.
+/// A lock guard that gives access to the slots of all workers.
 pub(crate) struct Slots<'a>(pub(super) MutexGuard<'a, State>);
 
 impl Slots<'_> {
-    /// Returns the best worker with a free slot: the one with most of the preferred labels, then one that need not be avoided, then the
-    /// least loaded one.
+    /// Returns the best worker that has a free slot. The worker with the most preferred labels wins. Ties go to a worker that the run does
+    /// not ask to avoid, and then to the least loaded worker.
     pub(in crate::leader) fn choose_worker(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let mut best = None;
         for (id, entry) in self.matching_workers(demands, false) {
@@ -177,7 +181,8 @@ impl Slots<'_> {
         best.map(|(_, id)| id)
     }
 
-    /// Returns the least loaded worker that can prefetch such a run. A worker that a `waiting` run needs for itself is left out.
+    /// Returns the least loaded worker that meets `demands` and can prefetch a run, that is, accept it while all slots are busy. Workers
+    /// that match a run in `waiting` are skipped, because that run needs their next free slot.
     pub(in crate::leader) fn choose_to_prefetch(
         &self,
         demands: &WorkerRequirements,
@@ -188,13 +193,14 @@ impl Slots<'_> {
         self.matching_workers(demands, true).find(is_spare).map(|(id, _)| id)
     }
 
-    /// Returns the workers that fit, of those with a free slot or of those that only prefetch.
+    /// Returns the workers that meet `demands`. If `is_full` is false, it considers workers with a free slot. Otherwise it considers full
+    /// workers that can still prefetch a run.
     fn matching_workers(
         &self,
         demands: &WorkerRequirements,
         is_full: bool,
     ) -> impl Iterator<Item = (SessionId, &SessionEntry)> {
-        // The worker of a child is found by its name.
+        // A child run must execute on a specific worker, so look that worker up by name. For other runs, look up the workers by queue.
         let (named, ranks) = match &demands.worker {
             Some(worker) => (self.0.by_name.get(worker), None),
             None => (None, self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default())),
@@ -209,21 +215,22 @@ impl Slots<'_> {
         })
     }
 
-    /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots, or its namespace has a
-    /// limit. Only the dispatcher applies limits.
+    /// Chooses a worker for a run that is about to be created. Returns `None` if older ready runs may be waiting for the free slots. Also
+    /// returns `None` if the namespace limits its running runs, because only the dispatcher enforces that limit.
     pub(in crate::leader) fn choose_for_new_run(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let index = &self.0.index;
         let is_unlimited = self.0.shares.limit(&demands.namespace).is_none();
         (is_unlimited && !index.has_backlog && index.freed.is_empty()).then(|| self.choose_worker(demands))?
     }
 
-    /// Returns the standing of a namespace among those that want a slot.
+    /// Returns the sort key that decides which namespace gets the next free slot.
     pub(in crate::leader) fn standing(&self, namespace: QuotaKey) -> Standing {
         self.0.shares.namespaces.standing(namespace)
     }
 
-    /// Whether such a run must wait although slots may be free: its namespace is at its limit, or it would take the last free slot for a
-    /// backfill that has one already.
+    /// Whether a run with these requirements must wait even if slots are free. It must wait if its namespace has reached its limit. A
+    /// backfill run must also wait if it would take the last free slot while a similar backfill run already has a slot. Runs are similar if
+    /// they have the same namespace, queue, required labels and required worker.
     pub(in crate::leader) fn is_beyond_share(&self, demands: &WorkerRequirements) -> bool {
         let shares = &self.0.shares;
         let is_reached = |most: u64| shares.namespaces.held_by(QuotaKey::from_name(&demands.namespace)) as u64 >= most;
@@ -235,7 +242,8 @@ impl Slots<'_> {
             || (demands.is_backfill && shares.backfills.held_by(backfill_key(demands)) > 0 && !leaves_a_slot())
     }
 
-    /// Reads the limits of namespaces. Runs at workers that this leader has not seen yet count towards them, too.
+    /// Loads each namespace's limit on running runs. If there were no limits before, it also reloads all attempts from the tables, so that
+    /// runs on workers that have not yet connected to this leader are counted.
     pub(in crate::leader) fn load_limits(&mut self, view: &impl View) -> Result<(), StorageFault> {
         let had_none = std::mem::take(&mut self.0.shares.limits).is_empty();
         let limits = state::running_limits(view)?;
@@ -252,7 +260,7 @@ impl Slots<'_> {
         self.0.sessions.get(&id).is_some_and(|entry| entry.meets_requirements(demands))
     }
 
-    /// Returns the queues of a worker, with the empty name for runs without one.
+    /// Returns the names of the queues that a worker serves. An empty name means that it also takes runs that have no queue.
     pub(in crate::leader) fn session_queues(&self, id: SessionId) -> impl Iterator<Item = &str> {
         self.0.sessions.get(&id).into_iter().flat_map(SessionEntry::queue_names)
     }
@@ -262,7 +270,7 @@ impl Slots<'_> {
         self.0.sessions.get(&id).map(|entry| entry.params.worker.as_str())
     }
 
-    /// Whether a run has a slot of this worker.
+    /// Whether the run occupies a slot on this worker.
     pub(in crate::leader) fn holds(&self, id: SessionId, run: RunId) -> bool {
         self.0.sessions.get(&id).is_some_and(|entry| entry.held.contains_key(&run))
     }
@@ -276,7 +284,7 @@ impl Slots<'_> {
         });
     }
 
-    /// Gives an attempt the slot of its plan, or a new one.
+    /// Records an assigned attempt in the slot that was set aside for its run. If no slot was set aside, the attempt takes a new slot.
     pub(in crate::leader) fn hold_attempt(
         &mut self,
         id: SessionId,
@@ -293,7 +301,8 @@ impl Slots<'_> {
         self.0.update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _permits: permits }));
     }
 
-    /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.
+    /// Frees the run's slot if the slot has this `token`. Pass `None` for an assignment that was only planned. The token check protects the
+    /// slot of a later attempt of the same run.
     pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
         self.0.update_session(id, |entry| {
             if entry.held.get(&run).is_some_and(|slot| slot.token == token) {
@@ -314,12 +323,12 @@ impl Slots<'_> {
         }
     }
 
-    /// Returns the workers that got their first free slot, or place to prefetch, since the last call.
+    /// Returns the workers that have become available since the last call, because they now have a free slot or room to prefetch a run.
     pub(in crate::leader) fn take_freed(&mut self) -> BTreeSet<SessionId> {
         std::mem::take(&mut self.0.index.freed)
     }
 
-    /// Notes whether the dispatcher knows runs that may fit free slots.
+    /// Records whether the dispatcher still has unassigned ready runs that may fit the free slots.
     pub(in crate::leader) fn set_backlog(&mut self, has_backlog: bool) {
         self.0.index.has_backlog = has_backlog;
     }
@@ -336,7 +345,7 @@ impl Slots<'_> {
         }
     }
 
-    /// Reads from the tables what missed effects would have said.
+    /// Reloads the drained workers and all attempts from the tables, for example after the dispatcher has missed some effects.
     pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), StorageFault> {
         self.0.drained = state::drained_worker_names(view)?;
         let is_drained =

@@ -1,10 +1,11 @@
-//! The dispatcher's index of the ready list.
+//! The dispatcher's in-memory index of the ready list.
 //!
-//! The list has a *part* for each class of requirements and each priority. The index knows where each part begins, so no read passes over
-//! deleted entries. A part is read only if it got a run, or if a worker that fits it got a free slot. So parts without a worker cost
-//! nothing.
+//! The list has one *partition* for each combination of worker requirements (the class) and priority. The index remembers where each
+//! partition begins, so reads need not skip over deleted entries. A partition is read only if it gained a run, or if a matching worker
+//! gained a free slot. Partitions without a matching worker therefore cost nothing.
 //!
-//! The next slot goes to the namespace that has fewest ([`crate::shared::shares`]). Priority and due time order the runs within a namespace.
+//! The next free slot goes to the namespace that holds the fewest slots ([`crate::shared::shares`]). Within a namespace, runs are ordered
+//! by priority and due time.
 
 use crate::leader::workers::registry::Slots;
 use crate::shared::shares::{QuotaKey, Standing};
@@ -19,24 +20,24 @@ use sched_core::{StorageFault, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
-/// Entries per read of a part.
+/// Number of entries fetched in one read from a partition of the ready list.
 const ENTRIES_PER_PARTITION_READ: usize = 32;
-/// Reads after which a round ends. The next one continues.
+/// Maximum number of table reads per batch. Any remaining work is left to the next batch.
 const READS_PER_BATCH_MAX: usize = 256;
 
-/// Class and priority.
+/// Identifies a partition of the ready list by its class (a hash of the worker requirements) and its priority.
 type PartitionId = (u64, i8);
-/// Order of the runs within a part.
+/// Orders the runs within a partition: by due time, then by run id.
 type SortKey = (Timestamp, RunId);
 
 /// A key that sorts after all runs.
 const SORT_KEY_MAX: SortKey = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
 
-/// A part that may have runs.
+/// A partition of the ready list that may contain runs. Its runs share their worker requirements and priority.
 struct ReadyListPartition {
-    /// All ready runs before this are being assigned.
+    /// The position at which the next read starts. All ready runs before it are already being assigned.
     head: SortKey,
-    /// What the runs of this part require of a worker; `None` until one of the runs is read.
+    /// What the runs in this partition require of a worker; `None` until one of the runs is read.
     demands: Option<WorkerRequirements>,
 }
 
@@ -46,14 +47,17 @@ pub(super) struct PlannedAssignment {
     place: ReadyPosition,
 }
 
-/// Order of the parts of a namespace: priority, first run, class. The greatest comes first.
+/// Orders the partitions within a namespace: by priority, then by earliest first run, then by class. The partition with the greatest rank
+/// is served first.
 type PartitionRank = (i8, Reverse<SortKey>, u64);
 
-/// The parts that a round has yet to look at. Those that were never read have no namespace, and come first.
+/// The partitions that the current batch has yet to examine, grouped by namespace. A partition that was never read has an unknown namespace
+/// (`None`), and is examined first.
 #[derive(Default)]
 struct Candidates {
     parts: BTreeMap<Option<QuotaKey>, BinaryHeap<PartitionRank>>,
-    /// Namespaces in the order in which they get slots. An entry can be outdated, but its namespace only moves back during a round.
+    /// Namespaces in the order in which they get slots. An entry can be outdated, and `pop` corrects it lazily. That is enough because a
+    /// namespace can only move further back during a batch.
     order: BTreeSet<(Standing, Option<QuotaKey>)>,
 }
 
@@ -85,25 +89,27 @@ impl Candidates {
     }
 }
 
-/// See the module docs.
+/// The dispatcher's in-memory index of ready runs, partitioned by worker requirements and priority. See the module docs.
 #[derive(Default)]
 pub(super) struct ReadyList {
     parts: BTreeMap<PartitionId, ReadyListPartition>,
-    /// Parts with known requirements, by queue, except those of children.
+    /// Partitions whose requirements are known, keyed by queue name. Partitions of child runs are in `by_worker` instead.
     by_queue: BTreeMap<String, BTreeSet<PartitionId>>,
-    /// Parts of children, by worker. There can be as many as workers.
+    /// Partitions of child runs, keyed by the worker that the runs must use. There can be as many of these partitions as there are workers.
     by_worker: BTreeMap<String, BTreeSet<PartitionId>>,
-    /// Parts whose first run may fit a free slot.
+    /// Partitions to examine in the next batch, because their first run may fit a free slot.
     changed: BTreeSet<PartitionId>,
-    /// Parts whose first run cannot be prefetched, and waits for a slot of a worker that prefetches. Later runs must not take its place.
+    /// Partitions whose first run must wait for a free slot, because that run cannot be prefetched (sent to a busy worker in advance).
+    /// Later runs must not overtake that run by being prefetched to the same worker.
     waiting: BTreeSet<PartitionId>,
-    /// Parts that wait although slots may be free ([`Slots::is_beyond_share`]).
+    /// Partitions that must wait even if slots are free, because their namespace has used up its share of slots
+    /// ([`Slots::is_beyond_share`]).
     beyond_share: BTreeSet<PartitionId>,
-    /// Runs in proposals that are in flight, and their latest places.
+    /// Runs whose assignment is proposed but not yet applied, with their latest positions in the ready list.
     assigning: HashMap<RunId, ReadyPosition>,
-    /// Key at which the search for parts continues.
+    /// Key at which the full scan for partitions continues, or `None` if no scan is in progress.
     search: Option<Vec<u8>>,
-    /// The last round ended at a limit.
+    /// Whether the last batch stopped at a size or read limit and left work undone.
     is_cut: bool,
 }
 
@@ -121,7 +127,7 @@ fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> 
 }
 
 impl ReadyList {
-    /// Notes a run that has become ready. Parents are left to the expander.
+    /// Records that a run has become ready. Parent runs are ignored, because the expander creates child runs for them instead.
     pub(super) fn add(&mut self, place: ReadyPosition) {
         if place.class == PARENT_CLASS {
             return;
@@ -137,20 +143,22 @@ impl ReadyList {
         self.assigning.remove(&run);
     }
 
-    /// Takes back a run that was not assigned. It may still be ready.
+    /// Puts a run back into the index after its assignment failed, because the run may still be ready.
     pub(super) fn requeue(&mut self, planned: &PlannedAssignment) {
         let latest = self.assigning.remove(&planned.item.run);
-        // Different requirements can hash to the same class, so the cached requirements may belong to another run.
+        // Discard the partition's cached worker requirements. They may come from another run, because runs with different requirements can
+        // share a partition if their hashes collide.
         self.forget_worker_requirements((planned.place.class, planned.place.priority));
         self.add(latest.unwrap_or(planned.place));
     }
 
-    /// Begins a search for all parts, which replaces effects that are missing.
+    /// Starts a scan that rediscovers all partitions of the ready list, in case an effect was missed.
     pub(super) fn start_full_scan(&mut self) {
         self.search = Some(Vec::new());
     }
 
-    /// Marks the parts that fit a worker whose slots were freed, and those that are within their share again.
+    /// Marks partitions to be examined in the next batch. A partition is marked if a matching worker has freed a slot, or if its namespace
+    /// is back within its share of slots.
     pub(super) fn mark_parts_for_freed_slots(&mut self, slots: &mut Slots<'_>) {
         self.beyond_share.retain(|id| {
             let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
@@ -172,25 +180,26 @@ impl ReadyList {
         }
     }
 
-    /// Whether a round has anything to look at.
+    /// Whether any partition has changed, or a full scan is in progress.
     pub(super) fn has_changes(&self) -> bool {
         !self.changed.is_empty() || self.search.is_some()
     }
 
-    /// Whether another round is needed even if nothing else happens.
+    /// Whether work is left over, so that another batch must start without waiting for a new event.
     pub(super) fn needs_another_batch(&self) -> bool {
         self.is_cut || self.search.is_some()
     }
 
-    /// Reserves slots for the first runs of the changed parts, by the share of their namespace, then by priority and due time.
+    /// Reserves worker slots for the runs at the front of each changed partition of the ready queue. The namespace that holds the fewest
+    /// slots goes first. Within a namespace, runs go by priority, then by due time.
     pub(super) fn plan_assignments(
         &mut self,
         view: &impl View,
         slots: &mut Slots<'_>,
     ) -> Result<Vec<PlannedAssignment>, StorageFault> {
         let mut planned = Vec::new();
-        // Continue the scan first, because undiscovered parts may have higher priorities. It ends in one round unless there are hundreds of
-        // parts.
+        // Continue the full scan first, because undiscovered partitions may have higher priorities. The scan finishes within one batch
+        // unless there are hundreds of partitions.
         self.continue_full_scan(view)?;
         self.changed.append(&mut self.waiting);
         let mut waiting = Vec::new();
@@ -217,9 +226,10 @@ impl ReadyList {
             let session = part.demands.as_ref().map(choose);
             let page = pages.entry(id).or_default();
             match (session, page.front()) {
-                // No worker is free. The part is marked as changed again when a slot is freed.
+                // No worker is free. The partition is marked as changed again when a slot is freed.
                 (Some(None), _) if waiting.is_empty() => continue,
-                // Try this part again in the next round: the waiting runs that keep it from being prefetched may get other workers.
+                // Earlier runs that wait for a slot may be preventing this partition's runs from being prefetched. Try again in the next
+                // batch, because the earlier runs may have found other workers by then.
                 (Some(None), _) => {
                     self.waiting.insert(id);
                     continue;
@@ -256,7 +266,8 @@ impl ReadyList {
         Ok(planned)
     }
 
-    /// Returns the first runs of a part, followed by [`SORT_KEY_MAX`] if it has no others. Updates its head and its requirements.
+    /// Reads the next page of runs from a partition. If the partition has no further runs, the page ends with [`SORT_KEY_MAX`]. Also
+    /// updates the partition's `head` and cached requirements.
     fn read_partition(&mut self, view: &impl View, id: PartitionId) -> Result<VecDeque<SortKey>, StorageFault> {
         let mut page = VecDeque::with_capacity(ENTRIES_PER_PARTITION_READ);
         let Some(part) = self.parts.get_mut(&id) else {
