@@ -1,8 +1,8 @@
 """Runs the Rust tests, each in a process of its own. Reads the output of `cargo test --no-run --message-format=json`.
 
-`cargo test` runs one test program at a time, and cargo-nextest takes minutes to compile on a new machine. Most of our tests wait for
-elections, leases or due times, so this script starts more tests whenever a processor is idle. target/test-times.txt lists what each test
-has cost.
+This script exists because `cargo test` runs only one test program at a time, and cargo-nextest takes minutes to compile on a new machine.
+Most of our tests wait for elections, leases or due times, so this script starts more tests whenever a processor is idle.
+target/test-times.txt lists what each test has cost.
 """
 
 import json
@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 
 CORES = len(os.sched_getaffinity(0))
-# Bounds for the number of concurrent tests. Even mostly idle tests need a maximum, because a Raft leader that is starved of CPU time loses
-# its leadership.
+# Bounds for the number of concurrent tests. The maximum is needed even if the tests are mostly idle, because a Raft leader that is starved
+# of CPU time loses its leadership.
 RUNNING_MIN, RUNNING_MAX = 2 * CORES, 4 * CORES
 TEST_SECONDS_MAX = 600
 LOAD_SAMPLE_SECONDS = 0.5

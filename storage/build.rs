@@ -9,7 +9,8 @@ const SCRIPT: &str = "../scripts/rocksdb.sh";
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
     let folder = var("ROCKSDB_LIB_DIR").unwrap_or_default();
-    // Compile nothing if the folder differs from the default in `.cargo/config.toml`, because the user then supplies their own library.
+    // Do not compile RocksDB if users supply their own library. They do so by overriding the default `ROCKSDB_LIB_DIR` from
+    // `.cargo/config.toml`.
     if !folder.ends_with("/.tools/librocksdb") {
         return Ok(());
     }

@@ -266,7 +266,7 @@ pub(crate) enum Verb {
     },
     /// Set the outcome of LOST runs, whose workers never reported a result
     Resolve(ResolveLostRunArgs),
-    /// Run tasks for their scheduled times in a past range
+    /// Run tasks for their scheduled times within a past period
     Backfill(Backfill),
     /// Show the outcome of each occurrence of a task: ran, missed, skipped, expired
     Ledger(LedgerArgs),
@@ -376,7 +376,7 @@ pub(crate) struct Enqueue {
     pub(crate) task: TaskFlags,
 }
 
-/// Selects which tasks `--prune` dequeues if they are missing from the task file.
+/// Selects the tasks that `--prune` applies to. A selected task is dequeued if it is missing from the task file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum PruneSelector {
     /// All tasks in the file's namespaces.
@@ -437,7 +437,7 @@ pub(crate) struct TaskSelection {
     /// The tasks
     #[arg(value_name = "ID|NAME")]
     pub(crate) tasks: Vec<String>,
-    /// All tasks with this label, as `list --label` shows them; may be repeated
+    /// All tasks with this label (preview them with `list --label`); may be repeated
     #[arg(long, value_name = "K=V", value_parser = parse_key_value)]
     pub(crate) label: Vec<(String, String)>,
 }
@@ -542,7 +542,7 @@ pub(crate) enum WorkersVerb {
     },
 }
 
-/// Returns the word that stands for a value on the command line.
+/// Returns an enum value's name as the user types it on the command line.
 pub(crate) fn value_name(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|word| word.get_name().to_owned()).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! Flags that describe a task. Each field of a task document gets a flag, generated from the field table in `sched-document`.
 //!
-//! The flags fill a document, which is then checked like a document from a file. So a new field needs no code here. In error messages, this
-//! module only has to replace field names with flag names.
+//! The flags fill a document, which is then checked like a document from a file. A new field therefore needs no code here. If the check
+//! fails, this module only replaces the field names in the error message with flag names.
 
 use crate::error::CliError;
 use crate::input;
@@ -23,7 +23,8 @@ pub(crate) fn parse_integer<T: std::str::FromStr>(text: &str) -> Result<T, Strin
     text.parse().map_err(|_| format!("{text:?} is not a whole number within its bounds; expected for example 10"))
 }
 
-/// Returns the flag name for a field, without the leading dashes. The field `command` has no flag, because its value follows `--`.
+/// Returns the flag name for a field, without the leading dashes. The field `command` has no flag, because users type the command after
+/// `--`.
 pub(crate) fn flag_name(name: &str) -> String {
     match name {
         name::SCHEDULE_CALENDARS => "calendar".to_owned(),

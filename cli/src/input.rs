@@ -59,7 +59,7 @@ pub(crate) fn strip_trailing_newline(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Reads at most one byte more than `limit`, so that the caller can tell that the source is too large.
+/// Reads up to `limit + 1` bytes. The extra byte lets the caller detect a source that exceeds the limit.
 pub(crate) fn read_past_limit(source: impl Read, limit: u64) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     source.take(limit + 1).read_to_end(&mut bytes)?;

@@ -147,8 +147,8 @@ pub(crate) struct TimerState {
     is_loaded: bool,
     is_persistent: bool,
     pub(crate) is_active: bool,
-    /// The time at which the timer last fired, or its activation time if it never fired. No later occurrence has started. Even an
-    /// occurrence that is already due may still be waiting for the timer's random delay.
+    /// The time at which the timer last fired. If it never fired, this is the time at which it was activated. The timer has not started any
+    /// later occurrence. A later occurrence may already be due, though, because the timer can add a random delay.
     pub(crate) handled_until: Option<Timestamp>,
 }
 
@@ -256,7 +256,7 @@ pub(crate) fn switch_on(origin: &Origin, task: &str, handled_until: Timestamp) -
 fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
     let stamp = resolve(&format!("var/lib/systemd/timers/stamp-{unit}"));
     if !TimerState::read(unit)?.is_active {
-        // Write no time later than now, because systemd ignores a stamp file that is dated in the future.
+        // Cap the stamp file's time at the current time, because systemd ignores a stamp file that is dated in the future.
         let time = UNIX_EPOCH + Duration::from_millis(handled_until.min(now()).as_millis().unsigned_abs());
         let file = fs::create_dir_all(stamp.parent().unwrap_or(&stamp)).and_then(|()| File::create(&stamp));
         file.and_then(|file| file.set_modified(time)).map_err(file_error(&stamp))?;

@@ -3,8 +3,8 @@
 //! Data goes to standard output, messages to standard error. Exit codes: 0 done, 1 rejected, 2 wrong usage, 3 no node replied, 4 no such
 //! task or run.
 //!
-//! It reads input, makes a call and shows the reply. The rules live in the node, so that the HTTP API and the dashboard behave the same.
-//! `args` declares the verbs, `verbs` executes them, and `view` formats their tables.
+//! The program reads input, makes a call and shows the reply. The node implements the scheduler's rules, so that the command line, the HTTP
+//! API and the dashboard all behave the same. `args` declares the verbs, `verbs` executes them, and `view` formats their tables.
 #![forbid(unsafe_code)]
 
 mod args;

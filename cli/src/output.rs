@@ -1,7 +1,7 @@
 //! Writes data to standard output, and messages to standard error.
 //!
-//! The split keeps pipes free of anything but data. Tables and messages can contain text from other users, so their control characters are
-//! escaped here, and callers need not do it.
+//! A program that reads the output through a pipe therefore receives only data. Tables and messages can contain text from other users, so
+//! this module escapes control characters on behalf of its callers.
 
 use crate::args::Format;
 use crate::error::CliError;

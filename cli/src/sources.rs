@@ -1,8 +1,8 @@
 //! Reads the files of other schedulers from the given paths, with limits on their size and number.
 //!
 //! An import may run as root and read crontabs and units that other users write. A file's path determines which user the file belongs to,
-//! so that path must come from the operator. Folders are therefore read only as deep as cron and systemd read them, and never searched
-//! recursively. If a user's file is bad, it is reported as an invalid job, and the import continues.
+//! so only the operator may choose the path. Folders of crontabs and units are therefore read only as deep as cron and systemd read them,
+//! and never searched recursively. If a user's file is bad, it is reported as an invalid job, and the import continues.
 
 use crate::args::{Import, SourceSystem};
 use crate::error::CliError;
@@ -28,8 +28,8 @@ const ENTRIES_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 8;
 /// Maximum length of a chain of symbolic links.
 const LINKS_MAX: usize = 4;
-/// Placeholder user id for the owner of a folder that has vanished, possibly because a user moved it to evade the ownership check. No real
-/// account has this id.
+/// A user id that no real account has. It is used as a folder's owner if the folder has vanished, because a user may have moved the folder
+/// to evade the ownership check.
 const UNKNOWN_AUTHOR: u32 = u32::MAX;
 
 /// Reads the files to import. `dialect` is the cron implementation that this machine uses.
@@ -58,7 +58,8 @@ struct Reader<'a> {
 /// The user that has written a file.
 struct Owner {
     name: String,
-    /// The user's id, if the file lies in a folder that the user owns on this machine. `None` means that the file is a copy.
+    /// The user's id, if the file is in a folder that the user owns on this machine. If this is `None`, the file is treated as a copy, for
+    /// example from another machine.
     author: Option<u32>,
 }
 
@@ -90,8 +91,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Makes `path` absolute if only the absolute form shows whether the file belongs to the system or to a user. An example is a relative
-    /// path inside `/etc/cron.d`.
+    /// A file's path shows whether the file belongs to the system or to a user. A relative path may hide this, for example if the current
+    /// folder is `/etc/cron.d`. Returns the absolute path if only that form shows it, and otherwise returns `path` unchanged.
     fn with_place(&self, path: &Path) -> PathBuf {
         let has_place = |path: &Path| match self.args.system {
             SourceSystem::Crontab => CrontabPlace::of(&path.to_string_lossy()) != CrontabPlace::Unknown,
@@ -214,11 +215,11 @@ fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Returns the id of the untrusted user who controls what a path leads to. All users except root and the operator are untrusted.
+/// Returns the id of the untrusted user who controls the file at `path`. All users except root and the operator are untrusted.
 ///
-/// If untrusted users own folders on the path, the result is the owner of the outermost such folder. Otherwise it is the file's owner,
-/// provided that other users may write to the file's folder. Cron's spool folders do not count as writable, because they are sticky and
-/// only the `crontab` program runs with their group.
+/// If untrusted users own folders on the path, the result is the owner of the outermost such folder. If there is no such folder, but other
+/// users may write to the file's folder, the result is the file's owner. Cron's spool folders do not count as writable, because they have
+/// the sticky bit, and only the `crontab` program runs as the group that owns them.
 fn find_author(path: &Path) -> Option<u32> {
     let operator = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let trusted = [Some(0), Some(Uid::effective().as_raw()), operator];
@@ -236,8 +237,7 @@ fn find_author(path: &Path) -> Option<u32> {
     })
 }
 
-/// Whether a path is safe from being redirected by anyone except root and the current user. The check follows all symbolic links on the
-/// path.
+/// Whether only root and the current user can make `path` point to a different file. The check follows all symbolic links on the path.
 fn is_fixed(path: &Path, links_left: usize) -> bool {
     let mut steps = path.ancestors().filter(|step| !step.as_os_str().is_empty());
     steps.all(|step| match (step.symlink_metadata(), step.read_link(), step.parent()) {
@@ -256,8 +256,8 @@ fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
     is_at_home.then_some(user.name)
 }
 
-/// Opens a file for import on behalf of the user `author`. Fails if the file links to another user's private file, because the content
-/// becomes a task that `author` can read.
+/// Opens a file for import on behalf of the user `author`. Fails if the file links to another user's private file, because `author` could
+/// then read the private content in the imported task.
 fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::File> {
     let file = open_regular(path)?;
     let is_other_home = |step: &Path| step.symlink_metadata().is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author);
@@ -274,7 +274,8 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
     let is_public = || -> io::Result<bool> {
         let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         let is_open = |folder: &Path| folder.symlink_metadata().is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0);
-        // Compare inodes: the path of a file in another mount namespace can name a different file here.
+        // Compare inodes to check that `target` is really the open file. If the file comes from another mount namespace, its path can name
+        // a different file in this process's namespace.
         let (of, here) = (file.metadata()?, target.metadata()?);
         let is_same = (of.dev(), of.ino()) == (here.dev(), here.ino());
         Ok(is_same && of.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
@@ -317,8 +318,8 @@ fn walk(
     Ok(())
 }
 
-/// Whether a file that was found in a folder belongs to the system that is being imported from. Files named on the command line skip this
-/// check.
+/// Whether `path` is a type of file that `system` uses, such as an `.xml` file for Quartz. This check applies only to files found in a
+/// folder, not to files named on the command line.
 fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
     let has_ending = match system {
@@ -341,7 +342,7 @@ fn is_empty_unit(path: &Path) -> bool {
 }
 
 /// Opens a file only if it is a regular file, because a pipe or device could block forever. The type is checked again after opening,
-/// because the owner can replace the file in between.
+/// because the file's owner could replace the file after the first check.
 fn open_regular(path: &Path) -> io::Result<std::fs::File> {
     let check = |of: std::fs::Metadata| {
         if of.is_file() { Ok(()) } else { Err(io::Error::other("is neither a file nor a folder")) }

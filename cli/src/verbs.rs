@@ -173,8 +173,8 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
             Err(suggest_task(&cluster, *error).await.into())
         }
         Err(CliError::About(word, error)) => Err(CliError::About(word, Box::new(suggest_task(&cluster, *error).await))),
-        // If the credentials include node addresses, they come from a saved login. A saved login takes precedence over any cluster key on
-        // this machine.
+        // Tell the user that they are logged in to another cluster. Only a saved login has node addresses, and it takes precedence over any
+        // cluster key on this machine.
         Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
             Err(CliError::Advised(error, OTHER_CLUSTER_ADVICE))
         }
@@ -193,8 +193,8 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
     let name = &failure.unknown_task;
     if !name.is_empty() && name.parse::<u64>().is_err() {
         let mut hint = None;
-        // Suggest other namespaces only for `NotFound`. An unknown name in `--after` has a different failure kind, and `--after` cannot
-        // refer to another namespace.
+        // Suggest another namespace only if the failure kind is `NotFound`. An unknown name in `--after` fails with a different kind, and
+        // so gets no such hint. The hint would not help there, because `--after` cannot refer to another namespace.
         if failure.kind() == v1::FailureKind::NotFound {
             hint = suggest_namespace(cluster, name).await;
         }
@@ -229,8 +229,8 @@ async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<Strin
     (!flags.is_empty()).then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
 }
 
-/// Returns a hint if the user gave `QUEUE/JOB` as a task name. Task lists display queue jobs in that form, but a task cannot be looked up
-/// by it.
+/// Returns a hint if the user gave `QUEUE/JOB` as a task name. Task lists display queue jobs as `QUEUE/JOB`, but that string cannot be used
+/// to look up a task.
 async fn suggest_calls_of_job(cluster: &CommandContext, title: &str) -> Option<String> {
     let (_, job) = title.split_once('/')?;
     let request = v1::ListTasksRequest {
@@ -309,7 +309,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Secret(verb) => secrets::run_secret_command(cluster, &verb).await,
         Verb::Audit(args) => audit::audit(cluster, &args).await,
         Verb::Ui(args) => ui::run_ui_command(cluster, &args).await,
-        // `execute` has handled these verbs, because they do not use the current cluster.
+        // These verbs do not need the current cluster, so `execute` has already handled them.
         Verb::Completions { .. } | Verb::Context(_) | Verb::Login(_) => Ok(()),
     }
 }
@@ -457,8 +457,8 @@ fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timest
     read.map_err(|problem| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}"))))
 }
 
-/// If a command handles several items, prints one item's error immediately, so that the caller can continue with the remaining items. If
-/// there is only one item, returns the error for `main` to print.
+/// Reports the error for one item of a command. If the command has several items, the error is printed immediately, so that the caller can
+/// continue with the remaining items. If the command has only one item, the error is returned for `main` to print.
 fn report_item_error(item: String, error: ClientError, is_single: bool) -> CliError {
     let error = CliError::About(item, Box::new(error));
     if is_single {

@@ -119,7 +119,8 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         let since = clock(Some(pause.since_unix_ms)).unwrap_or_default();
         format!("since {since}{until} {}", pause.note)
     });
-    // Add a note for tasks with child runs, because children count as created runs, but only their parent counts as finished or failed.
+    // If the task has child runs, add a note to the count of created runs, because that count includes the children. The counts of finished
+    // and failed runs include only parent runs.
     let children = match &details.document {
         Some(document) if document.has("policy.each_worker") => " (including children)",
         _ => "",
@@ -181,8 +182,8 @@ const EXTRA_FIELDS: [(&str, &[&str]); 2] = [
     ("action", &["payload", "dir", "env", "secret_env", "user", "header", "secret_header", "secret_input"]),
 ];
 
-/// Formats the task's fields that the one-line schedule and action summaries leave out, under the names that task documents use. Also lists
-/// the policies that the task got from the cluster's settings.
+/// Formats the task fields that are missing from the one-line summaries of the schedule and the action. Each field has the same name as in
+/// a task document. Also lists the policies that the task got from the cluster's settings.
 fn format_extra_fields(details: &TaskDetails, zone: &str) -> String {
     let Some(document) = &details.document else {
         return String::new();

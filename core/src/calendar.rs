@@ -22,8 +22,8 @@ pub const SOURCE_REFRESH_INTERVAL_MS: i64 = 86_400_000;
 const SOURCE_RETRY_MS: i64 = 5 * 60_000;
 /// Longest delay between two attempts to read a calendar's source.
 const SOURCE_RETRY_MS_MAX: i64 = 6 * 3_600_000;
-/// An alarm is raised once reading a calendar's source has failed this many times in a row. By then, the source has been unavailable for
-/// longer than a restart takes.
+/// An alarm is raised once reading a calendar's source has failed this many times in a row. The retries take long enough that a mere
+/// restart of the source's server raises no alarm.
 const SOURCE_FAILURES_MAX: u32 = 3;
 
 /// A calendar's definition. The days are sorted and unique. The intervals are sorted, and neither overlap nor touch.
@@ -53,7 +53,8 @@ pub struct CalendarSource {
     pub only: Vec<String>,
     /// Events that contain one of these strings are ignored.
     pub except: Vec<String>,
-    /// Days and intervals that stay open regardless of the events, in the text form that users write.
+    /// Days and intervals during which the calendar stays open, regardless of the file's events. They are stored as strings, in the syntax
+    /// that users enter.
     pub open: Vec<String>,
     /// Whether the calendar is closed outside the events instead of during them.
     pub invert: bool,
@@ -100,8 +101,8 @@ impl SourceStatus {
         }
     }
 
-    /// Whether the source must be read now. This is also true if `next_at` is more than one refresh interval ahead, because then the clock
-    /// has been set back.
+    /// Whether the calendar's source must be read now. Also returns true if `next_at` is more than one refresh interval in the future,
+    /// which means that the clock has been set back.
     pub fn is_due(&self, now: Timestamp) -> bool {
         self.next_at <= now || self.next_at.millis_since(now) > SOURCE_REFRESH_INTERVAL_MS
     }

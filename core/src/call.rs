@@ -1,8 +1,8 @@
 //! The table of all API calls. For each call, it says who may make the call, which node answers it, and how long it takes. Both nodes and
 //! clients use the table.
 //!
-//! Each call is one row, so authorization, forwarding and timeouts cannot disagree about it. The messages of a call are not here, but in
-//! the `.proto` files.
+//! The code for authorization, forwarding and timeouts reads the same row for a call, so these three always agree. The `.proto` files
+//! define each call's messages.
 
 use crate::access::Role;
 use serde::{Deserialize, Serialize};
@@ -153,11 +153,11 @@ calls! {
     DeleteSecret    => Operator,  Namespace, Changes, Leader,  Short,  "manage secrets";
     ListSecrets     => Operator,  Namespace, Reads,   AnyNode, Short,  "manage secrets";
     RotateKey       => Admin,     Cluster,   Changes, Leader,  Slow,   "manage the cluster key";
-    // The description in the last column mentions tokens, because `token create` makes this call first.
+    // The description in the last column mentions tokens, because `token create` calls `GetTrust` before it creates a token.
     GetTrust        => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage tokens or the cluster key";
     Audit           => Admin,     Cluster,   Reads,   AnyNode, Long,   "read the audit log";
     /// Opens the stream between a worker and the leader.
-    // A follower redirects the worker to the leader. It forwards this call only if the worker cannot reach the leader.
+    // A follower normally redirects the worker to the leader. The follower forwards this call only if the worker cannot reach the leader.
     Connect         => Worker,    Namespace, Changes, Leader,  Stream, "work as a worker";
     /// Lets a node join.
     Enter           => Node,      Namespace, Changes, Leader,  Short,  "join as a node";

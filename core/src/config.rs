@@ -57,7 +57,7 @@ impl Config {
         Ok(read_record(view, &Key::Config)?.unwrap_or_default())
     }
 
-    /// Changes a setting. Values are written as in a task document.
+    /// Changes a setting. `text` is the new value, in the same syntax that a task document uses.
     ///
     /// # Errors
     /// Fails without changing anything if the key or the value is invalid. The error names the key, the given text, and the accepted

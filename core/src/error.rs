@@ -1,7 +1,7 @@
 //! The two kinds of errors of the state machine.
 //!
-//! A [`Rejection`] follows from the command and the state, so every replica gives the same reply and goes on. A [`StorageFault`] concerns
-//! one machine, which must stop so that it does not diverge from the others. Network errors belong to other crates.
+//! A [`Rejection`] depends only on the command and the state, so every replica gives the same reply and keeps running. A [`StorageFault`]
+//! concerns one machine, which must stop so that it does not diverge from the others. Network errors belong to other crates.
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId, TaskRef};
 use crate::time::Timestamp;

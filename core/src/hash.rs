@@ -1,6 +1,7 @@
-//! Hashes that are the same on every node and in every release: keys on disk, jitter and `H` in cron expressions depend on them.
+//! Hashes that are the same on every node and in every release. They are used for keys on disk, for jitter, and for `H` in cron
+//! expressions.
 //!
-//! The hasher of the standard library may change between releases, so nothing that is stored can use it.
+//! The hasher of the standard library may change between releases, so stored data must not depend on it.
 
 use sha2::{Digest, Sha256};
 
@@ -34,8 +35,8 @@ pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Returns the first 64 bits of SHA-256. The hash can be used in place of a name, because it is hard to find a second input with the same
-/// hash.
+/// Returns the first 64 bits of the SHA-256 hash of `bytes`. The result can serve as an id for the input, because it is hard to find a
+/// second input with the same hash.
 pub fn identity_hash(bytes: &[u8]) -> u64 {
     let digest = Sha256::digest(bytes);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index]))

@@ -1,7 +1,7 @@
 //! Identifiers: serial numbers, log positions and request keys.
 //!
 //! Replicas must create the same ids without randomness, so tasks and runs get serial numbers, and attempts and sessions are named by their
-//! position in the log. Each id has its own type, so that they cannot be mixed up.
+//! position in the log. Each kind of id has its own type, so that different kinds cannot be mixed up.
 
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ impl fmt::Display for TaskRef {
     }
 }
 
-/// A run of a task, written `task:number`; numbers start at 1.
+/// Identifies a run of a task. Its string form is `task:number`, such as `42:3`. Run numbers start at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RunId {
     /// The task.

@@ -102,7 +102,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Writes an error with its causes, without repeating text that the outer error already contains.
+/// Formats an error and its causes as one string. A cause is left out if the string already contains its text.
 pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
@@ -116,8 +116,8 @@ pub fn format_error_chain(error: &dyn Error) -> String {
     text
 }
 
-/// Returns the entry of `known` that is closest to a misspelled word. The two may differ in at most two letters, or in a third of the
-/// letters if the entry is long.
+/// Returns the entry of `known` that is closest to a misspelled word. Returns `None` if that entry is too different from `word`. The
+/// allowed difference is two letters or a third of the entry's length, whichever is more.
 pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     // Give up on a word that is longer than any known word, because the cost of a comparison is the product of both lengths.
     if word.len() > 2 * limits::NAME_BYTES_MAX {

@@ -150,8 +150,8 @@ fn rebuild_task(
     Ok(task)
 }
 
-/// Removes the fields from `merged` that conflict with `given`. If `given` sets a kind of schedule, the schedule fields that do not fit
-/// that kind are removed. If `given` sets another kind of action, all fields of the old action are removed.
+/// Removes every field of `merged` that conflicts with `given`. If `given` sets a kind of schedule, such as `cron`, the schedule fields
+/// that do not apply to that kind are removed. If `given` changes the kind of action, all fields of the old action are removed.
 fn remove_incompatible_fields(merged: &mut Document, given: &Document) {
     if let Some(form) = SCHEDULE_FIELDS.into_iter().find(|form| given.has(form)) {
         merged.retain(|field| !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form));

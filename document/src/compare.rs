@@ -1,12 +1,12 @@
-//! Differences between a stored task and the task that a document describes. Policies that a document leaves to the cluster's defaults
-//! never count as a difference, even if the defaults have changed.
+//! Compares a stored task with a task document. If the document relies on the cluster's default for a policy, that policy never counts as a
+//! difference, even if the default has changed.
 
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Schedule};
 use sched_core::task::TaskSpec;
 
-/// The leader converts a relative start time to an absolute time before it accepts a task. This is how far its clock may move between these
-/// two steps.
+/// The leader first converts a task's relative start time to an absolute time, and accepts the task a little later. This is the longest
+/// delay that is tolerated between the two steps.
 const RELATIVE_START_TOLERANCE_MS: i64 = 60_000;
 
 /// Returns the names of the parts in which `stored` differs from `wanted`. For `starts_when_accepted`, see [`crate::Task`]. `accepted_at`

@@ -1,7 +1,8 @@
 //! A task document in memory, and its conversion from and to JSON and YAML.
 //!
 //! Values stay strings here, keyed by field name, so that flags and files fill the same structure and can be merged. The serde code is
-//! written by hand, because it follows the table of fields and suggests corrections. Values are interpreted later, in `task`.
+//! written by hand, so that it can use the table of known fields and suggest corrections for misspelled names. The module `task` interprets
+//! the values later.
 
 use crate::field::{Field, ValueKind, field, fields, is_within, name};
 use crate::secret::{self, SecretOrText};
@@ -117,8 +118,8 @@ impl Document {
         }
     }
 
-    /// Removes the environment variables and headers that the document `over` sets in the other form: as a secret instead of a plain value,
-    /// or the reverse.
+    /// Removes each plain environment variable or header that the document `over` sets as a secret. Likewise, removes each secret variable
+    /// or header that `over` sets as a plain value.
     pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
         let key = |name: &str, item: &String| {
             if name.ends_with("env") {
@@ -286,7 +287,7 @@ impl Serialize for FieldValue<'_> {
     }
 }
 
-/// Converts `KEY=SECRET` items into secret references, written as mapping entries for a document.
+/// Converts `KEY=SECRET` items into map entries for a task document. Each entry maps the key to a secret reference.
 fn secret_entries(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> {
     let pairs = items.iter().filter_map(|item| item.split_once('='));
     pairs.map(|(key, text)| (key, secret::to_value(text)))
@@ -389,7 +390,8 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
 }
 
 impl SectionVisitor<'_> {
-    /// Reads the value for `name` if it is an action field that can contain secrets. For any other name, reads nothing and returns `false`.
+    /// If `name` is an action field that can contain secrets, reads the field's value from `map`. Otherwise reads nothing and returns
+    /// `false`.
     fn visit_secrets<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {
         let (texts, separator, secrets) = match name {
             name::ACTION_ENV => (name::ACTION_ENV, "=", name::ACTION_SECRET_ENV),

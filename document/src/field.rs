@@ -97,7 +97,7 @@ impl ValueKind {
     }
 }
 
-/// Stands for a task without a schedule, which runs at once.
+/// The name used for the form of schedule when a task specifies none. Such a task runs at once.
 pub(crate) const NO_SCHEDULE: &str = "now";
 
 /// Fields that select the form of a schedule.
@@ -135,9 +135,9 @@ const MAIL: &[&str] = &[name::ACTION_MAIL_TO];
 const QUEUE: &[&str] = &[name::ACTION_QUEUE];
 const COMMAND_OR_HTTP: &[&str] = &[name::ACTION_COMMAND, name::ACTION_HTTP];
 
-/// Declares all fields except the policies, which `sched-core` declares. A row starts with a constant, a name, a placeholder and a value
-/// kind. An optional `of` lists other fields, of which one must also be set. An optional `=>` gives the field's [`ActionFieldRef`] for each
-/// kind of action. The help text comes last.
+/// Declares all fields except the policies, which `sched-core` declares. Each row declares one field, and starts with a constant, a name, a
+/// placeholder and a value kind. An optional `of` clause lists other fields, and the declared field may only be set together with one of
+/// them. An optional `=>` gives the field's [`ActionFieldRef`] for each kind of action. The help text comes last.
 macro_rules! rows {
     ($($constant:ident $name:literal $value:literal $form:ident $(($words:expr))? $(of $with:expr)?
         $(=> $slot:ident($($kind:ident.$member:ident$(.$inner:ident)?),+))?, $help:literal;)*) => {

@@ -16,7 +16,8 @@ const CLOCK_CHANGES_HORIZON_MS: i64 = 2 * 366 * 86_400_000;
 pub struct ScheduleExplanation {
     /// The schedule, described in words.
     pub meaning: String,
-    /// General effect of clock changes: `untouched`, `wall` or `absolute`.
+    /// How clock changes affect the schedule: `untouched` (no effect), `wall` (it follows the local clock) or `absolute` (it follows
+    /// elapsed time).
     pub clock: &'static str,
     /// The next occurrences.
     pub times: Vec<Instant>,

@@ -139,7 +139,7 @@ pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Re
     })
 }
 
-/// Reads JSON from the network.
+/// Parses JSON that was received over the network.
 ///
 /// # Errors
 /// The error names the invalid part and its position.

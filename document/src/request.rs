@@ -1,6 +1,6 @@
 //! Request options that the command line and the HTTP API share. Each struct defines the flags of a subcommand, the parameters of a route,
-//! and their description in OpenAPI. Its doc comments are the help texts. A request has such a struct only if its values need conversion,
-//! as local times and ages do. Routes parse all other requests directly into protobuf messages.
+//! and their description in OpenAPI. The struct's doc comments are the help texts. A request has such a struct only if it contains values
+//! that need conversion, such as local times or ages. Routes parse all other requests directly into protobuf messages.
 
 mod runs;
 mod tasks;
@@ -33,8 +33,8 @@ impl RequestScope<'_> {
         Some(to_wire::task_ref(&TaskRef::parse(word, self.namespace.unwrap_or("default"))))
     }
 
-    /// Returns the namespace by which to filter a list. Returns `None` if `task` is given, because the namespace then only qualifies the
-    /// task's name.
+    /// Returns the namespace by which to filter a list. Returns `None` if `task` is given, because the namespace is then used only to look
+    /// up that task by name.
     pub fn namespace_filter(&self, task: Option<&str>) -> Option<String> {
         self.namespace.filter(|_| task.is_none()).map(str::to_owned)
     }

@@ -1,7 +1,7 @@
-//! The JSON schema of a task document, from the table of fields.
+//! Generates the JSON schema of a task document from the table of fields.
 //!
-//! Editors and OpenAPI use it. It describes names and types only; whether a schedule or a duration is valid is checked when the document is
-//! read.
+//! Text editors and the OpenAPI document use this schema. It describes only the fields' names and types. Values such as schedules and
+//! durations are validated later, when the task document is parsed.
 
 use crate::document::{Document, TASKS_KEY};
 use crate::field::{Field, ValueKind, fields, name};
@@ -46,7 +46,7 @@ pub fn file_schema() -> Value {
     })
 }
 
-/// Returns the schema of the fields whose names begin with a prefix.
+/// Returns the schema for the fields whose names begin with `prefix`, for example `schedule.`.
 fn section_schema(prefix: &str) -> Schema {
     let mut properties = Map::new();
     for field in fields() {

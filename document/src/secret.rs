@@ -37,7 +37,7 @@ pub(crate) fn to_value(text: &str) -> serde_json::Value {
     }
 }
 
-/// The object with which a document refers to a secret.
+/// A reference to a secret, as it appears in a document: `{"secret": "NAME"}`, with an optional `prefix`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SecretObject {
@@ -66,7 +66,8 @@ impl<'de> Visitor<'de> for SecretOrTextVisitor {
     type Value = SecretOrText;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Numbers must be quoted, because the YAML parser would already have turned 1.10 into 1.1.
+        // Ask for quotes instead of accepting numbers, because the YAML parser loses a number's spelling. For example, it turns 1.10 into
+        // 1.1.
         f.write_str("a text, in quotes if it looks like something else, or a secret, for example {secret: db-password}")
     }
 

@@ -109,7 +109,7 @@ fn parse_header(field: &str, text: &str) -> Result<Header, String> {
     }
 }
 
-/// Parses a duration of whole seconds, the unit in which the kernel limits processor time.
+/// Parses a duration that must be a whole number of seconds, because the kernel limits processor time in whole seconds.
 fn parse_whole_seconds(text: &str) -> Result<u64, String> {
     match parse_duration(text).map_err(|error| error.to_string())? {
         ms if ms > 0 && ms % 1000 == 0 => Ok(ms / 1000),
@@ -135,7 +135,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| format!("{text:?} is not a size; expected for example 512M or 2G"))
 }
 
-/// Parses a decimal number of processors, and returns it in thousandths.
+/// Parses a CPU count into thousandths of a CPU. For example, `0.5` becomes 500.
 fn parse_millicpus(text: &str) -> Result<u32, String> {
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());

@@ -94,7 +94,7 @@ impl Document {
             policy: self.policy()?,
             params: crate::params::read(&self.field_bytes(name::PARAMS))?,
             bounds: self.bounds(context)?,
-            // Only `at` and `every` store their time zone here. Cron and rrule schedules store it in the schedule itself.
+            // Set this field only for `at` and `every` schedules. A cron or rrule schedule contains its own time zone.
             zone: self
                 .text(name::SCHEDULE_TZ)
                 .filter(|_| self.has(name::SCHEDULE_AT) || self.has(name::SCHEDULE_EVERY))
@@ -149,7 +149,8 @@ impl Document {
             name::ACTION_COMMAND => self.has(name::ACTION_COMMAND) && !self.has(name::ACTION_IMAGE),
             name => self.has(name),
         };
-        // Allow mail fields without `action.mail.to` if no other action is set, because the action then still counts as a mail.
+        // A document that names no action is treated as a mail task. So allow the mail fields in such a document, even if `action.mail.to`
+        // is missing.
         let is_mail =
             |with: &[&str]| with == [name::ACTION_MAIL_TO] && !ACTION_FIELDS.iter().any(|kind| self.has(kind));
         let stray = |field: &&Field| {

@@ -1,8 +1,8 @@
-//! Output types that hold more than a single protobuf reply.
+//! Types for output that needs more information than a single protobuf reply contains.
 //!
 //! An ordinary reply is converted directly to JSON (`proto/proto/json.proto`). The types here add what a reply lacks: a task's document,
-//! what the caller asked for, or a list that is merged from several calls. JSON and YAML have the same keys, and these are part of the
-//! interface.
+//! what the caller asked for, or a list that is merged from several calls. The output has the same keys in JSON and in YAML. The key names
+//! are part of the public interface.
 
 mod change;
 mod ledger;

@@ -23,8 +23,8 @@ impl Document {
         document.write_field(name::OWNER, Some(&task.owner).filter(|owner| !owner.is_empty()));
         document.write_field(name::DESCRIPTION, Some(&task.description).filter(|text| !text.is_empty()));
         document.write_field(name::PARAMS, crate::params::write(&task.params));
-        // Omit UTC for cron and rrule schedules, because they store a zone even if the user gave none. Other schedules store a zone only if
-        // the user stated it, so their zone is always written.
+        // Omit the time zone of a cron or rrule schedule if it is UTC, because these schedules store UTC even if the user gave no zone.
+        // Other schedules store a zone only if the user stated it, so their zone is always written.
         let zone = task.time_zone().filter(|zone| *zone != "UTC" || task.zone.is_some());
         document.write_field(name::SCHEDULE_TZ, zone);
         document.write_schedule(&task.schedule);
@@ -64,8 +64,8 @@ impl Document {
         if let Some(field) = field(name).filter(|_| !bytes.is_empty()) {
             let json = serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
             match json {
-                // Store the content as JSON text only if it is already normalized. Otherwise, parsing the document again would change the
-                // bytes.
+                // Store the content as JSON text only if it is already normalized. JSON text that is not normalized would yield different
+                // bytes when the document is parsed again.
                 Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => self.set(field, vec![text]),
                 _ => self.set_bytes(field, bytes.to_vec()),
             }

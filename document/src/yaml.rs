@@ -1,5 +1,5 @@
-//! Reads YAML 1.2, and writes YAML. The writer is our own, because it must quote every string value: without quotes, a YAML 1.1 parser
-//! would read the run id `1:2` as the number 62, and `NO` as false.
+//! Reads YAML 1.2, and writes YAML. This module has its own writer, because every string value must be quoted. Without quotes, a YAML 1.1
+//! parser would read the run id `1:2` as the number 62, and `NO` as false.
 
 use indexmap::IndexMap;
 use sched_core::text::is_safe_to_display;
@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 /// Whether YAML input may repeat parts of itself with `&NAME` and `*NAME`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AliasPolicy {
-    /// Aliases are allowed. This applies to the user's own files.
+    /// Aliases are allowed. This policy is used for the user's own files.
     Allowed,
     /// Aliases are rejected. This is used for input from the network, because aliases could expand it to a much larger size.
     Refused,
@@ -27,7 +27,8 @@ pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPol
     options.leading_zero_numbers_as_strings = true;
     options.underscored_numbers_as_strings = true;
     options.null_as_string = true;
-    // Let duplicate keys through: our visitors report them, with the same message as for JSON.
+    // Tell the YAML parser to accept duplicate keys. Our serde visitors reject them instead, so that YAML and JSON give the same error
+    // message.
     options.duplicate_keys = DuplicateKeyPolicy::LastWins;
     options.with_snippet = false;
     if let Some(budget) = &mut options.budget {
@@ -166,7 +167,7 @@ fn quote_string(text: &str) -> String {
             '\n' => shown.push_str("\\n"),
             '\t' => shown.push_str("\\t"),
             c if is_safe_to_display(c) && !matches!(c, '\u{fffe}' | '\u{ffff}') => shown.push(c),
-            // All remaining characters fit into four hex digits. Writing into a String cannot fail.
+            // Every character that reaches this arm has a code point of at most four hex digits. Writing into a `String` cannot fail.
             c => {
                 let _ = write!(shown, "\\u{:04x}", u32::from(c));
             }

@@ -11,7 +11,8 @@ use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use sched_core::Timestamp;
 use sched_core::schedule::{from_unix_seconds, to_unix_seconds};
 
-/// Step limit of one search. Without it, a trigger that never matches would search to the end of the calendar.
+/// Maximum number of steps in one search. Without this limit, the search would continue to the last supported date if the trigger never
+/// matches.
 const SEARCH_STEPS_MAX: usize = 20_000;
 
 /// Index of the weekday among the fields that the search checks. The weekday is checked after the day and before the hour.
@@ -89,8 +90,8 @@ impl LocalTime {
         (self.with_part(part, self.parts[part] + 1), part)
     }
 
-    /// Moves towards `to` as APScheduler does: it adds the wall-clock difference between `self` and `to` as elapsed time. Across a clock
-    /// change, the result differs from `to`.
+    /// Advances this time towards `to` as APScheduler does: computes the wall-clock difference between `self` and `to`, and lets that much
+    /// real time pass. If a clock change lies in between, the result differs from `to`.
     fn advance_to(&self, zone: &TimeZone, to: &LocalTime) -> Option<LocalTime> {
         let utc = |reading: &LocalTime| Some(Offset::UTC.to_timestamp(reading.to_datetime()?).ok()?.as_second());
         Some(LocalTime::from_instant(zone, self.to_instant(zone)? + utc(to)? - utc(self)?))

@@ -199,11 +199,12 @@ impl Reader<'_> {
         for event in events.iter().filter(|event| !event.uid.is_empty() && event.instance.is_some()) {
             instances.entry(&event.uid).or_default().push(event);
         }
-        // Collect the series that an overriding event reschedules. Such a series must be read even if the filters exclude it, because the
-        // overriding event passed the filters.
+        // Find the recurring events (series) that are rescheduled by an overriding event. If the overriding event passed the filters, its
+        // series must be read too, even if the filters exclude the series.
         let moving = events.iter().filter(|event| event.counts && event.future_range().is_some());
         let moved: BTreeSet<&str> = moving.map(|event| event.uid.as_str()).collect();
-        // Read series before their overrides: the EXDATEs of a series make some overrides obsolete.
+        // Read each recurring event (a series) before the events that override its occurrences, because the series' excluded dates (EXDATE)
+        // make some overrides obsolete.
         let (single, series): (Vec<&Event>, Vec<&Event>) = events
             .iter()
             .filter(|event| event.counts || event.instance.is_none() && moved.contains(event.uid.as_str()))
@@ -345,8 +346,8 @@ impl Reader<'_> {
         let start = event.start.as_ref().ok_or_else(|| line.problem_at_line("has no DTSTART beside it"))?;
         let mut series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
-        // Keep the time zone of the original series. Calendar programs write the new start in UTC, although the series still follows its
-        // original zone.
+        // Keep the time zone of the original series. When a series is moved, calendar programs give its new start time in UTC, although the
+        // series still repeats in its original zone.
         if !series.is_day && !old.is_day {
             series.clock = old.clock.clone();
         }

@@ -2,7 +2,7 @@
 //!
 //! The log is read line by line, and only the start times are kept. They are sorted afterwards, so rotated log files may come in any order.
 //! A logged start matches the latest occurrence before it, if the delay is within what the job allows. The comparison covers one host and
-//! one month. All other lines are only counted.
+//! one month. Log lines from other hosts or outside that month are only counted.
 
 use crate::expression::Context;
 use crate::log::{Event, LineParser, logged_command};
@@ -15,8 +15,8 @@ use sched_core::text::shortened_to;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of job starts and boots to store, and also of occurrences to examine. It is enough for a hundred jobs that run every
-/// minute for a month.
+/// Maximum number of logged events (job starts and machine boots) to store. The same limit applies to the number of occurrences that are
+/// examined. It is enough for a hundred jobs that run every minute for a month.
 const EVENTS_MAX: usize = 5_000_000;
 /// The log can name commands or units that match no imported job. At most this many such names are tracked.
 const OTHER_JOBS_MAX: usize = 1000;
@@ -24,13 +24,13 @@ const OTHER_JOBS_MAX: usize = 1000;
 const OTHER_JOB_CHARS_MAX: usize = 200;
 /// Time that a busy machine may take to start a job.
 const START_DELAY_MS_MAX: i64 = 60_000;
-/// Margin before and after a reboot. During this time a machine may write log lines, but start no jobs.
+/// Margin before and after a reboot. During this time a machine might not start any jobs, even though it writes log lines.
 const BOOT_MS_MAX: i64 = 120_000;
 /// How far before the beginning of the log to search for a job's previous occurrence. That occurrence may have started late, and so may
 /// appear in the log.
 const LOOK_BACK_MS_MAX: i64 = 366 * 86_400_000;
 const DAY_MS: i64 = 86_400_000;
-/// Number of days from the first to the last day of the month of log lines that is compared with the schedules.
+/// Only one month of log lines is compared with the schedules. That period begins this many days before its last day.
 const MONTH_DAYS: i64 = 31;
 
 /// The result of a comparison. Instants are RFC 3339.
@@ -107,15 +107,15 @@ pub struct LogComparer<'a> {
     /// Days that have log lines, keyed by days since 1970.
     days: BTreeMap<i64, Day>,
     previous: Option<Timestamp>,
-    /// The longest recent gap between two log lines. When a boot is detected, this gap counts as the downtime. It must be remembered,
-    /// because the line that reveals a boot is not always the first line after the gap.
+    /// The longest recent gap between two log lines. When a boot is detected, this gap counts as the downtime. The gap is stored because
+    /// the line that reveals a boot is not always the first line after the gap.
     silence: (Timestamp, Timestamp),
     is_booting: bool,
     downtimes: Vec<(Timestamp, Timestamp)>,
     events: usize,
     lines_not_understood: usize,
     lines_of_other_hosts: usize,
-    /// A host whose lines were ignored, as an example for the error message.
+    /// One of the hosts whose log lines were ignored. The error message names it as an example.
     other_host: String,
 }
 
@@ -127,8 +127,8 @@ fn log_key(job: &Job) -> Option<String> {
     })
 }
 
-/// Selects the month-long period of the log to compare. This is the latest period that has more than half as many lines as the busiest
-/// period. The lines in a sparser period may have wrong dates.
+/// Selects the month-long period of the log to compare. It picks the latest period that has more than half as many lines as the busiest
+/// period. Periods with fewer lines are ignored, because those lines may have wrong dates.
 fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
     let months = days.keys().filter_map(|last| {
         let month = days.range(last - MONTH_DAYS..=*last).map(|(_, day)| *day);
@@ -143,8 +143,8 @@ fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
 }
 
 impl<'a> LogComparer<'a> {
-    /// Begins a comparison. Times without an offset are in the zone of the context. If the log has lines from several hosts, only the lines
-    /// from `wanted_host` are compared.
+    /// Begins a comparison. Log timestamps without a UTC offset are read in the time zone `context.zone`. If the log has lines from several
+    /// hosts, only the lines from `wanted_host` are compared.
     pub fn new(jobs: &'a [Job], wanted_host: &'a str, context: &'a Context<'a>) -> Self {
         let zone = context.zones.zone(context.zone).unwrap_or(jiff::tz::TimeZone::UTC);
         let alias = |job: &Job| match &job.origin {
@@ -219,7 +219,8 @@ impl<'a> LogComparer<'a> {
         self.days.values().map(|day| day.lines).sum()
     }
 
-    /// Adds a line with the time `at` to the statistics of its day. If the line reveals a boot, also records the downtime before the boot.
+    /// Counts a log line in the daily statistics. `at` is the line's timestamp. If the line shows that the machine has booted, also records
+    /// the downtime before the boot.
     fn advance_to(&mut self, at: Timestamp) {
         let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day { oldest: at, newest: at, lines: 0 });
         day.oldest = day.oldest.min(at);
@@ -259,8 +260,8 @@ impl<'a> LogComparer<'a> {
     /// Matches the logged job starts with the scheduled occurrences, for the latest month in the log.
     ///
     /// # Errors
-    /// Fails if no line has a timestamp, if the log has several hosts but not `wanted_host`, or if there are too many starts or
-    /// occurrences.
+    /// Fails if no line has a timestamp, if the log has lines from several hosts but none from `wanted_host`, or if there are too many
+    /// starts or occurrences.
     pub fn finish(mut self) -> Result<Comparison, String> {
         let expected = "has no line of syslog, or of journalctl with --output short, short-iso or json";
         let month = select_month(&self.days).ok_or(expected)?;

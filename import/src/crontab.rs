@@ -39,7 +39,7 @@ pub enum CrontabPlace<'a> {
 }
 
 impl<'a> CrontabPlace<'a> {
-    /// Classifies a path by its last components, so that it also works for a copy of a machine's files.
+    /// Classifies a path by its last components only, so that files are also recognized in a copy of a machine's folders.
     pub fn of(path: &'a str) -> Self {
         let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
         match parts[..] {
@@ -127,8 +127,8 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     let (mut lines, mut variables, mut comment) = (Vec::new(), Rc::new(Variables::new()), Vec::new());
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if let Some(text) = line.strip_prefix('#') {
-            // Comments become task descriptions, which users with the viewer role can read. Viewers must not see variables or a job's
-            // standard input, so skip commented-out lines that contain either.
+            // Crontab comments become task descriptions, which users with the viewer role can read. Viewers must not see variables or a
+            // job's standard input, so skip commented-out lines that contain either.
             let text = text.trim();
             let is_job = text.starts_with(|c: char| c == '@' || c.is_ascii_digit())
                 || line.starts_with(crate::origin::MARKER_START);
@@ -225,8 +225,8 @@ impl<'a> Crontab<'a> {
     }
 
     fn into_jobs(self) -> Vec<Job> {
-        // Identify each line by its user and command, because crontab lines have no names. A line then maps to the same task after its
-        // schedule changes.
+        // Identify each line by its user and command, because crontab lines have no names. This way, a line still maps to the same task if
+        // someone edits its schedule.
         let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
         for line in &self.lines {
             let (user, command) = self.split_user(line);
@@ -349,7 +349,8 @@ impl<'a> Crontab<'a> {
         if draft.schedule == "@reboot" {
             return draft.into_skipped_job("starts when the machine does; keep it where it is");
         }
-        // Cron does not make up for missed runs. Only BusyBox skips a run while the previous one is active.
+        // Choose policies that match cron's behaviour. Cron never catches up on missed runs. It lets runs overlap, except in BusyBox, which
+        // skips a run while the previous run is active.
         let is_busybox = self.dialect == Dialect::Busybox;
         draft.set_policy("overlap", if is_busybox { "skip" } else { "allow" });
         draft.set_policy("missed", "skip");

@@ -14,7 +14,7 @@ mod unix;
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression, Translation};
 
-/// A scheduler, or a library, whose expressions can be read.
+/// A scheduler or library whose schedule expressions the importer can parse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dialect {
     /// Vixie cron of Debian and Ubuntu.

@@ -1,7 +1,7 @@
-//! Computes the run times of a translated schedule, both in this scheduler and in the system that it came from.
+//! Computes the run times of a translated schedule, both in this scheduler and in the system from which the schedule was imported.
 //!
 //! Around clock changes, some systems find different runs depending on when they start to search for the next run. No native schedule can
-//! express that, so this module imitates those searches and reports the runs that differ.
+//! express this behaviour, so this module imitates those searches and reports the runs that differ.
 
 use crate::apscheduler::Trigger;
 use crate::clock::{self, is_repeated_local_time, to_local_time};
@@ -30,8 +30,8 @@ pub(crate) struct Translation {
     /// The zone that the expression names, if any.
     pub(crate) zone: Option<String>,
     pub(crate) search: SearchBehavior,
-    /// The importer imitates how the source system searches for the next run. These cron expressions produce the candidate times for that
-    /// search. If this is empty, the candidates come from `form`.
+    /// The importer imitates how the source system searches for the next run. These cron expressions supply the candidate times for that
+    /// search. If the list is empty, the candidates come from `form`.
     pub(crate) pool: Vec<NativeCron>,
 }
 
@@ -48,13 +48,13 @@ pub(crate) enum ScheduleForm {
 pub(crate) enum SearchBehavior {
     /// The run times are the same no matter when the search starts.
     Fixed,
-    /// When the clock is set back, it passes through one hour twice. The search finds runs in the second pass only if the search itself
-    /// starts during that pass.
+    /// When the clock is set back, one hour occurs twice. The search finds runs in the second of these hours only if the search itself
+    /// starts during that hour.
     SamePass,
     /// The search finds a run only if the run's local time is later than the local time at which the search starts.
     LaterOnTheClock,
-    /// The search skips a run whose local time equals the local time at which the search starts. If `weeks` is set, it also skips the weeks
-    /// that this filter excludes.
+    /// The search skips a run that has the same local time as the start of the search. If the filter `weeks` is set, the search also skips
+    /// the weeks that the filter excludes.
     OtherTimeOnTheClock { weeks: Option<WeekFilter> },
     /// If a clock change skips a run's local time, the run starts this many seconds after the change.
     SecondsAfterGap(i64),
@@ -75,9 +75,9 @@ pub(crate) struct WeekFilter {
 pub(crate) const FUGIT_FIRST_WEEK: jiff::civil::Date = jiff::civil::date(2019, 1, 1);
 
 impl WeekFilter {
-    /// Whether the Ruby library fugit accepts the time `at` when it searches for the next run. Both the start of that day and `at` itself
-    /// must lie in a selected week. The two can be in different weeks, because fugit's weeks begin on Tuesday at midnight, but one hour
-    /// later during summer time.
+    /// Whether the Ruby library fugit accepts the time `at` when it searches for the next run. Both `at` and the start of its day must lie
+    /// in a selected week. These two times can be in different weeks, because summer time moves the start of fugit's weeks from 00:00 to
+    /// 01:00 on Tuesday.
     fn accept(self, zone: &TimeZone, at: Timestamp) -> bool {
         let instant = |date: jiff::civil::Date| Some(date.to_zoned(zone.clone()).ok()?.timestamp().as_second());
         let Some(first) = instant(FUGIT_FIRST_WEEK) else {
@@ -193,7 +193,7 @@ impl Expression {
         Ok(Self { there: there.collect::<Result<_, _>>()?, schedule, words, here })
     }
 
-    /// Returns the first runs of the imported task after an instant.
+    /// Returns the next run times after `after`, as this scheduler computes them for the imported task.
     pub fn next_runs_after_import(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
         collect_runs(after, most, |after| self.here.next_after(after).at())
     }
@@ -257,10 +257,11 @@ impl Expression {
     }
 }
 
-/// Number of upcoming clock changes that serve as starting points for comparing run times. Three changes cover about a year.
+/// Run times are also compared at upcoming clock changes, such as the start of daylight saving time. This is the maximum number of changes
+/// to check. Three changes cover about a year.
 const COMPARED_CLOCK_CHANGES_MAX: usize = 3;
-/// Number of run times to compare between the two systems, starting from now and again from each clock change. For a job that runs every
-/// minute, this covers more than an hour.
+/// Number of consecutive run times that are compared between the original scheduler and ours. One comparison starts now, and another starts
+/// at each clock change. For a job that runs every minute, one comparison covers more than an hour.
 const COMPARED_RUNS_MAX: usize = 100;
 
 pub(crate) fn collect_runs(

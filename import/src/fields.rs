@@ -37,7 +37,7 @@ pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec { end: 7, ..
 pub(crate) const WEEKDAY_NAMES: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-/// Defines how a dialect treats the syntax on which cron implementations disagree.
+/// Cron implementations interpret some syntax differently. These rules say how one dialect interprets it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyntaxRules {
     /// The characters that act as a wildcard.
@@ -174,7 +174,7 @@ impl FieldSpec {
         if numbers == self.wildcard_bits() {
             return "*".to_owned();
         }
-        // Native syntax accepts numbers of at most two digits.
+        // Our own cron syntax accepts only numbers with one or two digits.
         let is_short = text.split(|c: char| !c.is_ascii_digit()).all(|number| number.len() <= 2);
         if is_short && here.parse_field(text, NATIVE_SYNTAX).is_ok_and(|same| same.numbers == numbers) {
             return text.to_owned();
@@ -257,7 +257,7 @@ pub(crate) struct NativeCron {
 }
 
 impl Fields {
-    /// Reads six fields with the same parser. `weekdays` says how the dialect numbers the weekdays.
+    /// Parses the six fields of a cron expression by calling `parse` on each field. `weekdays` says how the dialect numbers the weekdays.
     pub(crate) fn parse(
         [second, minute, hour, day, month, weekday]: [&str; 6],
         weekdays: &FieldSpec,
@@ -315,7 +315,7 @@ impl Fields {
         self.months.numbers >> date.month() & 1 == 1 && if self.both { day && weekday } else { day || weekday }
     }
 
-    /// Formats the day-of-month field and the weekday field. If either string is empty, no day matches.
+    /// Formats the day-of-month field and the weekday field. If either returned string is empty, the expression matches no day at all.
     fn day_fields(&self) -> (String, String) {
         let (days, weekdays) = (self.days.write(&MONTH_DAY), self.weekdays.write(&WEEKDAY));
         let open = "*".to_owned();
@@ -332,8 +332,8 @@ impl Fields {
     }
 }
 
-/// Joins cron expressions into one schedule. Chooses the simplest DST policy that handles skipped times as `gap` specifies, and repeated
-/// times as `fold` specifies.
+/// Joins cron expressions into one schedule. `gap` says how to handle local times that a clock change skips, and `fold` how to handle
+/// repeated local times. The schedule gets the simplest DST policy with that behaviour.
 pub(crate) fn cron_schedule(
     written: &[NativeCron],
     zone: &str,

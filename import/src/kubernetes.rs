@@ -1,7 +1,7 @@
 //! Imports Kubernetes CronJobs, from manifests or the output of `kubectl get -o yaml`.
 //!
-//! A task either creates the same Job in Kubernetes, or runs its container on a worker. Manifests are read as plain JSON values, so that
-//! every unknown field can be reported. Other kinds of objects are ignored.
+//! An imported task either creates the same Kubernetes Job as the CronJob did, or runs that Job's container on a worker. Manifests are read
+//! as plain JSON values, so that every unknown field can be reported. Objects other than CronJobs are ignored.
 
 mod container;
 
@@ -33,8 +33,8 @@ const KNOWN_METADATA: [&str; 10] = [
 const KNOWN_ANNOTATIONS: [&str; 2] = ["description", "kubectl.kubernetes.io/last-applied-configuration"];
 /// Kubernetes' default for a Job's `backoffLimit`.
 const BACKOFF_LIMIT_DEFAULT: u64 = 6;
-/// Initial and maximum delay between the tries of a Kubernetes Job. The growth factor needs no setting, because a task's default
-/// `retry_factor` applies.
+/// Initial and maximum delay between the tries of a Kubernetes Job. The importer does not set how fast the delay grows, so the task uses
+/// the default `retry_factor`.
 const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 
 /// The kind of action that a CronJob becomes.
@@ -67,7 +67,7 @@ fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::
     parse_flag(&value).ok_or_else(|| serde::de::Error::custom(format!("{value} is neither true nor false")))
 }
 
-/// Reads the CronJobs of manifests, and ignores other objects.
+/// Reads the CronJobs in Kubernetes manifest files, and ignores all other objects.
 ///
 /// # Errors
 ///

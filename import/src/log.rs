@@ -1,6 +1,6 @@
-//! Parses lines of syslog and `journalctl` into times, job starts and boots.
+//! Parses lines from syslog and `journalctl`. It extracts each line's time, and detects job starts and machine boots.
 //!
-//! Classic syslog lines have neither a year nor an offset, so the parser infers both from the current time and the previous line.
+//! Classic syslog lines have neither a year nor a UTC offset, so the parser infers both from the current time and the previous line.
 
 use crate::clock::from_jiff;
 use jiff::tz::TimeZone;
@@ -143,7 +143,7 @@ fn parse_cron_message(message: &str) -> Option<Event> {
     })
 }
 
-/// Reads `Starting NAME - DESCRIPTION...` and `Started NAME - DESCRIPTION.`. Either part may be absent.
+/// Reads `Starting NAME - DESCRIPTION...` and `Started NAME - DESCRIPTION.`. Either `NAME` or `DESCRIPTION` may be absent.
 fn parse_systemd_message(message: &str) -> Option<Event> {
     let (verb, rest) = split_word(message);
     let rest = rest.trim_end_matches('.');

@@ -1,7 +1,7 @@
 //! Records where an imported job comes from, and disables the original job when this scheduler takes it over.
 //!
-//! A crontab line is commented out with a marker that names its task, so that it can be restored after other edits. The caller reads and
-//! writes the files.
+//! To disable a crontab line, this module comments it out and adds a marker with the task's name. With the marker, the line can be restored
+//! even after other edits to the crontab. The caller reads and writes the files.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,8 @@
-//! The result of an import: for each job, its task and how the task behaves differently.
+//! The plan that an import produces. For each job, the plan holds the resulting task, and lists how that task behaves differently from the
+//! original job.
 //!
 //! Every importer fills in a [`JobDraft`], so all importers share the code that validates tasks and previews their runs. A job that cannot
-//! be imported stays in the plan with the reason. Nothing here talks to a cluster.
+//! be imported stays in the plan, together with an explanation. Nothing here talks to a cluster.
 
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression, collect_runs};
@@ -39,7 +40,8 @@ pub struct File {
     pub owner: Option<String>,
     /// Whether the operator declared the file to be a system crontab or unit. In such a file, each job names the user that it runs as.
     pub is_of_system: bool,
-    /// If set, no job in the file is imported, for this reason. For example, cron may reject the file's owner.
+    /// The reason why none of the file's jobs is imported, for example that cron rejects the file's owner. `None` if the file can be
+    /// imported.
     pub refusal: Option<String>,
     /// Whether a byte order mark was removed from the file's content.
     pub has_bom: bool,
@@ -74,7 +76,7 @@ pub struct Job {
     pub name: String,
     /// The namespace of the task.
     pub namespace: String,
-    /// Whether the job is invalid in the other system too. If so, `name` is only a guess.
+    /// Whether the job is invalid even in the scheduler that it is imported from. If so, `name` is only a guess.
     pub is_invalid: bool,
     /// The schedule as it is written in the other system.
     pub schedule: String,
@@ -145,8 +147,8 @@ impl JobDraft {
         self.set_policy("grace", MISSED_RUN_GRACE_MAX);
     }
 
-    /// Warns that the run times will shift, because the other system counts the job's interval from `event`. The imported task counts it
-    /// from 1970 instead, so that every import gives the same task.
+    /// Warns that the import shifts the job's run times. The original scheduler counts the job's interval from `event`. The imported task
+    /// counts the interval from 1970 instead, so that every import produces the same task.
     pub(crate) fn report_moved_interval(&mut self, event: &str) {
         self.has_unknown_times = true;
         self.differences.push(format!(
@@ -175,7 +177,7 @@ impl JobDraft {
         self.namespace.as_deref().unwrap_or("default").to_owned()
     }
 
-    /// Finishes the draft as a job that is not imported, and records that the job is invalid even in the scheduler that it comes from.
+    /// Converts the draft to a skipped job, and marks that job as invalid. This means that even the original scheduler would not accept it.
     pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> Job {
         Job { is_invalid: true, ..self.into_skipped_job(why) }
     }
@@ -301,8 +303,9 @@ impl Job {
     }
 }
 
-/// Resolves name conflicts. Identical jobs with the same name share one task. If jobs with the same name differ, they are all skipped. They
-/// are not numbered by order or path, because a later import could then give a job another job's task, including its pause and history.
+/// Resolves name conflicts. Identical jobs with the same name share one task. If jobs with the same name differ, they are all skipped.
+/// Numbering such jobs by order or path would be unsafe: a later import could number them differently, and one job would inherit another
+/// job's task, pause and history.
 pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
     let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
     for (index, job) in jobs.iter().enumerate().filter(|(_, job)| job.task.is_some()) {

@@ -1,7 +1,7 @@
-//! Imports Quartz jobs and triggers, from the files that its `XMLSchedulingDataProcessorPlugin` reads.
+//! Imports Quartz jobs and triggers, from the files that Quartz's `XMLSchedulingDataProcessorPlugin` reads.
 //!
-//! A job is a Java class, which the scheduler cannot start. The imported task therefore goes to a queue that is named after the class. The
-//! user's own worker must serve that queue.
+//! A Quartz job is a Java class, which our scheduler cannot start. The imported task therefore goes to a queue that is named after the
+//! class. The user's own worker must serve that queue.
 
 use crate::clock::from_jiff;
 use crate::dialects::Dialect;

@@ -16,7 +16,8 @@ const PROBES: [&str; 4] = ["grep", "mountpoint", "pgrep", "pidof"];
 /// Programs that are common inside `$(…)` and are assumed never to fail.
 const INFALLIBLE_PROGRAMS: [&str; 2] = ["date", "hostname"];
 
-/// Wrapper programs that start a job and report its failure in their own way. Each group has a warning that explains the effect on a run.
+/// Wrapper programs that start a job and report its failure in their own way. Each entry pairs program names with a warning that explains
+/// how these programs affect a run.
 const WRAPPERS: [(&[&str], &str); 4] = [
     (&["run-one"], "ends with 1 while its job still runs, and here that run fails; use overlap: skip instead"),
     (
@@ -123,7 +124,7 @@ impl Step {
     /// Whether this step does the job's real work, as opposed to a test or a preparation such as `cd`.
     fn is_work(&self) -> bool {
         let prepares = ["cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask"];
-        // A word that starts with `sleep ` is a delay, as in `perl -e 'sleep 9'`.
+        // Treat a step as a mere delay if one of its arguments starts with `sleep `, as in `perl -e 'sleep 9'`.
         !self.is_test()
             && !self.words.iter().any(|word| word.starts_with("sleep "))
             && self.words.first().is_some_and(|word| !prepares.contains(&word.as_str()))

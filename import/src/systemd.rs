@@ -17,8 +17,8 @@ use sched_proto::action::Action;
 pub use unit::{Manager, is_unit_link, is_unit_subfolder};
 use unit::{Unit, Units, parse_time_span};
 
-/// systemd's default for `AccuracySec`. A larger value causes a warning, because systemd may then start the job much later than the
-/// imported task would start.
+/// systemd's default for `AccuracySec`. The import warns if a timer sets a larger value, because systemd may then start the job much later
+/// than the imported task would start.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
 /// Settings that define when a timer fires. Assigning an empty value to any of them clears all earlier triggers.
 const TRIGGERS: [&str; 6] =
@@ -111,8 +111,8 @@ fn convert_timer(
 }
 
 fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft) {
-    // If a calendar timer fires while its service is running, systemd starts the service again as soon as it ends, like `queue-one`. For
-    // example, with systemd 252, a service that takes 7 s and is due every 5 s starts every 7 s.
+    // If a calendar timer fires while its service is running, systemd starts the service again as soon as the current run ends. The overlap
+    // policy `queue-one` does the same. For example, with systemd 252, a service that takes 7 s and is due every 5 s starts every 7 s.
     let is_deferred = timer.flag("Timer", "DeferReactivation") || !has_calendar;
     draft.set_policy("overlap", if is_deferred { "skip" } else { "queue-one" });
     draft.start_once();

@@ -17,11 +17,13 @@ const FOLLOW_WALL_CLOCK: i64 = i64::MIN;
 /// runs.
 const SLEW_PPM_MAX: i64 = 500;
 
-/// Leader time. Each read is one atomic load and one system call through the vDSO.
+/// The clock that provides leader time, which is the time that this node uses as the leader. Reading it costs one atomic load and one
+/// system call through the vDSO.
 pub struct Clock {
     boot: Box<dyn Fn() -> Duration + Send + Sync>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
-    /// Nanoseconds to add to the time since boot, or [`FOLLOW_WALL_CLOCK`].
+    /// Offset in nanoseconds that is added to the time since boot to get leader time. The special value [`FOLLOW_WALL_CLOCK`] selects the
+    /// wall clock instead.
     offset_ns: AtomicI64,
     /// Whether the clocks of a majority of nodes agree with leader time. Log entries carry leader time only while this is true.
     confirmed: watch::Sender<bool>,
@@ -35,7 +37,8 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Returns a clock that follows `wall` and measures time with `boot`, which includes suspended time.
+    /// Creates a clock from two time sources. `wall` gives the wall clock time. `boot` gives the time since boot, including time spent
+    /// suspended, and is used to measure durations.
     pub fn new(
         boot: impl Fn() -> Duration + Send + Sync + 'static,
         wall: impl Fn() -> Timestamp + Send + Sync + 'static,
@@ -57,7 +60,7 @@ impl Clock {
         i64::try_from(self.since_boot().as_nanos()).unwrap_or(i64::MAX)
     }
 
-    /// Returns the value that `offset_ns` needs, so that leader time equals the wall clock time `now` at this moment.
+    /// Computes the `offset_ns` that sets leader time to the wall clock time `now`.
     fn offset_from(&self, now: Timestamp) -> i64 {
         now.as_millis().saturating_mul(1_000_000).saturating_sub(self.boot_ns())
     }
@@ -130,7 +133,7 @@ impl Clock {
     }
 }
 
-/// Returns the wall clock time. Reads the clock through the C library, so that a test can replace it for one process.
+/// Returns the wall clock time. Reads the clock through the C library, so that a test can fake the time for a single process.
 pub fn wall_clock_now() -> Timestamp {
     Timestamp::from_millis(match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
         Ok(since) => i64::try_from(since.as_millis()).unwrap_or(i64::MAX),

@@ -71,7 +71,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Prints a new cluster key: the secret that creates a cluster on several machines.
+    /// Prints a new cluster key, the shared secret that you need to set up a cluster on several machines.
     #[command(
         after_help = "Example, then copy the file to each machine and start the nodes with --cluster-key-file cluster.key:\n  \
         schednode key > cluster.key\n\n\
@@ -85,7 +85,8 @@ enum Command {
         #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
         data_dir: PathBuf,
     },
-    /// Makes a new cluster from a backup, in an empty data folder. Scheduling is shut down at first, so that no task runs in both clusters.
+    /// Makes a new cluster from a backup, in an empty data folder. It starts with scheduling shut down, so that no task runs in both the
+    /// old and the new cluster.
     #[command(after_help = "Example:\n  schedcli cluster backup sched.backup\n  \
         schednode restore sched.backup --data-dir /var/lib/sched\n  schednode run --data-dir /var/lib/sched …\n  schedcli start")]
     Restore {
@@ -98,7 +99,7 @@ enum Command {
         /// File with the passphrase, if the cluster key in the backup is encrypted.
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
-        /// Revokes all tokens in the backup. Otherwise, tokens that were revoked after the backup become valid again.
+        /// Revokes all tokens in the backup. Without this flag, tokens revoked since the backup was made become valid again.
         #[arg(long)]
         revoke_tokens: bool,
     },
@@ -206,7 +207,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Resolves settings for display only. A missing data folder, which has no default, is shown as empty.
+/// Resolves the settings for display only. `data_dir` has no default, so it is shown as empty if it was not set.
 fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
     let is_given = settings.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
     if !is_given {
@@ -280,7 +281,8 @@ fn run_restore(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Completes the settings of a single-node cluster: default data folder, first free ports.
+/// Fills in the missing settings for a single-node cluster. By default, the node uses `DEV_FOLDER` for its data and listens on the first
+/// free ports.
 fn prepare_dev_cluster(mut settings: Settings) -> Result<(Config, Listeners), Failure> {
     let folder = settings.data_dir.get_or_insert_with(|| PathBuf::from(DEV_FOLDER));
     if let Ok(absolute) = std::path::absolute(&*folder) {

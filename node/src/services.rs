@@ -84,8 +84,8 @@ impl Services {
     }
 }
 
-/// Passes the effects of applied log entries to `watchers` and `events`, until the channel closes. A single task serves both, because every
-/// task that wakes up for a log entry costs CPU time on every node.
+/// Passes the effects of applied log entries to `watchers` and `events`, until the channel closes. One async task feeds both, because
+/// waking a second task for each log entry would cost extra CPU time on every node.
 async fn publish_effects(mut effects: Receiver<Arc<[LeaderHint]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
     loop {
         match effects.recv().await {

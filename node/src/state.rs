@@ -1,4 +1,7 @@
 //! Typed reads of records from a view of the tables.
+//!
+//! API handlers and the leader's duties share these functions, so that they need not know how records are keyed. Nothing here writes: the
+//! state changes only through commands in the log.
 
 use sched_core::StorageFault;
 use sched_core::access::{AccessToken, ClusterKeyRecord, Namespace, Provider, Secret};
@@ -16,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
-/// Maximum number of runs that `first_waiting_runs` reads from each of two indexes: ready runs and blocked runs. It reads one run for each
-/// combination of priority and worker requirements (for blocked runs, priority and group).
+/// Maximum number of runs that `first_waiting_runs` reads from each of two indexes: ready runs and blocked runs. The function reads one
+/// ready run per combination of priority and worker requirements, and one blocked run per combination of priority and group.
 const FIRST_RUNS_MAX: usize = 2000;
 
 /// Maximum number of records per scan. It far exceeds the number of workers in a cluster, and the number of slots on a worker.
@@ -79,7 +82,7 @@ pub(crate) fn read_cluster_key_record(view: &impl View) -> Result<ClusterKeyReco
     Ok(read_record(view, &Key::Trust)?.unwrap_or_default())
 }
 
-/// Calls `visit` with the key and the record of each secret in a range of keys.
+/// Calls `visit` for each secret in the given range of table keys, and passes it the secret's table key and record.
 pub(crate) fn for_each_secret(
     view: &impl View,
     (mut from, to): (Vec<u8>, Vec<u8>),
@@ -162,7 +165,8 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
     Ok(found)
 }
 
-/// Returns the first run from each set of similar ready runs, and from each set of similar blocked runs.
+/// Returns the first run from each set of similar ready runs, and from each set of similar blocked runs. Runs are similar if their index
+/// keys differ only in due time and run id.
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
     let mut runs = Vec::new();
     for (table, (mut from, to)) in

@@ -40,8 +40,8 @@ pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
     }
 }
 
-/// Checks that the leader can reach a majority of the new voter set `after`. Otherwise the change itself might commit, but no later log
-/// entry could.
+/// Checks that the leader can reach a majority of the new voter set `after`. Without such a majority, the membership change itself might
+/// commit, but no later log entry could.
 pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Rejection> {
     let invalid = |problem: String| Rejection::invalid("change", problem);
     if after.is_empty() {

@@ -51,7 +51,7 @@ impl Action {
     /// Validates and encodes an action. Absent fields get their defaults, so that equivalent actions have the same bytes.
     ///
     /// # Errors
-    /// Fails if the action is invalid. The error names the field as in a task document, and says what is wrong and what would be accepted.
+    /// Fails if the action is invalid. The error uses the field names of a task document. It says what is wrong and what would be accepted.
     pub fn check_and_encode(mut self) -> Result<EncodedAction, Rejection> {
         match &mut self {
             Action::Command(action) => check_command(action)?,
@@ -96,7 +96,7 @@ impl Action {
     pub fn decode(bytes: &[u8]) -> Result<Self, Rejection> {
         let newer = || Rejection::invalid("action", "has a part that only a newer release knows");
         let message = v1::Action::decode(bytes).map_err(|_| newer())?;
-        // Decoding drops unknown fields, so a different length reveals them.
+        // Detect unknown fields. Decoding drops them, so the message would have a different length if it were encoded again.
         if message.encoded_len() != bytes.len() {
             return Err(newer());
         }
@@ -307,7 +307,8 @@ fn is_header_name(name: &str) -> bool {
 
 /// Returns the default delivery guarantee for an HTTP request: at-least-once if the request is safe to repeat, and otherwise at-most-once.
 fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
-    // RFC 9110, 9.2.2 lists the idempotent methods. With an `Idempotency-Key`, the server recognises a repeat of any method.
+    // RFC 9110, 9.2.2 lists the idempotent methods. A request with an `Idempotency-Key` header is safe to repeat with any method, because
+    // the server can recognise the duplicate.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
     let is_key = |header: &Header| header.name.eq_ignore_ascii_case("idempotency-key");
     if idempotent || action.headers.iter().any(is_key) {

@@ -1,7 +1,7 @@
 //! The wire protocol: generated types and services, and their conversions to and from `sched-core`.
 //!
 //! The `.proto` files are the only description of each message, for gRPC, JSON and OpenAPI. The state machine has its own types, so that
-//! the API and the stored format can change separately. Handlers are in the node, and retries in the client.
+//! the API and the stored format can change separately. The node implements the call handlers, and the client implements retries.
 #![forbid(unsafe_code)]
 
 pub mod action;

@@ -9,14 +9,16 @@ pub const LEADER_ADDRESS_KEY: &str = "sched-leader";
 /// Name of the trailer that carries a rejection's encoded `Failure`. The standard trailer `grpc-status-details-bin` cannot be used, because
 /// it must contain a `google.rpc.Status`. With any other content, gRPC for Go reports `Internal`.
 pub const FAILURE_TRAILER_KEY: &str = "sched-failure-bin";
-/// Request metadata: the node that forwarded the call and its term, `node,term`. Such a call is never forwarded again.
+/// Request metadata on a forwarded call: the forwarding node and that node's Raft term, in the form `node,term`. A call with this key is
+/// never forwarded again.
 pub const FORWARDED_FOR: &str = "sched-forwarded-for";
 /// Request metadata on a forwarded call: a number that identifies the original client.
 pub const CLIENT_ORIGIN_KEY: &str = "sched-origin";
 /// Request metadata on a forwarded call: the original client's IP address. It is absent if a node made the call itself.
 pub const CLIENT_ADDRESS_KEY: &str = "sched-address";
-/// Request metadata that makes the receiving node answer a query about runs itself, instead of forwarding it to the leader. The value is
-/// ignored. The reply is just as up to date, but only the leader knows the progress of running attempts. Callers use this to compare nodes.
+/// Request metadata that tells a node to answer a query about runs locally, instead of forwarding the query to the leader. Callers set this
+/// key to compare the replies of different nodes. Its value is ignored. A local reply is as up to date as the leader's reply, except that
+/// only the leader knows the progress of running attempts.
 pub const LOCAL_READ: &str = "sched-here";
 /// Request metadata that makes the receiving node answer a read from its own tables, which may be stale. The value is ignored. The node
 /// does not check with a quorum, so it replies even if the cluster has no quorum.

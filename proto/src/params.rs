@@ -2,8 +2,8 @@
 //!
 //! The placeholder `{param:NAME}` stands for one whole value, so there are no templates and no quoting rules. A placeholder cannot be the
 //! program, image, user, folder, host, path or recipient, so no value can bypass the namespace's rules. A program might execute its
-//! arguments, variables or input as code. Parameters that are substituted into commands and containers must therefore have choices or a
-//! pattern.
+//! arguments, variables or input as code. Parameters that are substituted into commands and containers must therefore restrict their
+//! values, with a list of choices or a pattern.
 //!
 //! The leader checks the values when a run is requested, and again when it fills in the action for a worker. The second check is needed
 //! because the task may have changed in between, and because a downstream task inherits values that were checked only for the upstream
@@ -30,7 +30,8 @@ static PLACEHOLDER: LazyLock<regex::bytes::Regex> =
 /// Checks a task's parameter declarations, and the placeholders in its action.
 ///
 /// # Errors
-/// Fails if a declaration or placeholder is invalid. The error names the field as in a task document, and says what would be accepted.
+/// Fails if a declaration or placeholder is invalid. The error gives the field's path in the task document, and says what would be
+/// accepted.
 pub fn check_declarations(task: &TaskSpec) -> Result<(), Rejection> {
     let defaults = task.params.iter();
     let defaults = defaults.map(|(name, spec)| (name.clone(), spec.default.clone().unwrap_or_default()));

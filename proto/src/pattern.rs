@@ -2,7 +2,7 @@
 
 use regex::bytes::{Regex, RegexBuilder};
 
-/// Memory limit of a compiled expression, because a short pattern can compile to a very large program.
+/// Memory limit for a compiled regular expression. The limit is needed because a short pattern can compile to a very large program.
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
 /// Memory limit for a parameter's compiled pattern. The leader compiles such a pattern when a run starts.
 const VALUE_COMPILED_BYTES_MAX: usize = 128 * 1024;

@@ -1,4 +1,5 @@
-//! Replaces secret values with placeholders for users with the viewer role, and detects such placeholders in submitted tasks.
+//! Hides secret values from users with the viewer role, by replacing the values with placeholders. Also detects these placeholders in
+//! submitted tasks.
 //!
 //! If a redacted task were submitted again, its placeholders would overwrite the real values. [`check_not_redacted`] therefore rejects
 //! every placeholder that [`redact`] can insert.
@@ -109,7 +110,7 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
             .or_else(|| find_redacted_content("action.stdin", &action.stdin)),
         Action::Http(action) => {
             let headers = action.headers.iter().map(|header| (&header.name, &header.value));
-            // Search the whole URL, because its query can contain another URL with a hidden password.
+            // Look for a redacted password anywhere in the URL, because the query string can contain a second URL with its own password.
             let has_password = [format!(":{MASK}@"), format!("//{REDACTED_VALUE}@")]
                 .iter()
                 .any(|hidden| action.url.contains(hidden.as_str()));

@@ -1,4 +1,4 @@
-//! Debug output of messages with secrets. It omits their values, so that no log shows them.
+//! Debug output for messages that contain secrets. The output omits the secret values, so that they never appear in a log.
 
 use crate::{v1, worker};
 use std::fmt;

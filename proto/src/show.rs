@@ -159,7 +159,8 @@ impl v1::Task {
         self.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()).map(format_action).unwrap_or_default()
     }
 
-    /// If the search for the task's next run time gave up at its limit, returns the time at which the search resumes.
+    /// Returns the time at which the search for the task's next run time will resume. Returns `None` unless the last search reached its
+    /// step limit and gave up.
     pub fn searched_again_at(&self) -> Option<Instant> {
         match self.next_run?.next? {
             v1::next_run::Next::GaveUp(gave_up) => Some(gave_up.retry_at_unix_ms.into()),

@@ -1,7 +1,7 @@
-//! State shared by the tasks of one replica.
+//! State shared by the async tasks of one replica.
 //!
-//! Elections, proposals, reads and the peer service each run as tasks with a reference to one [`RaftGroup`]. It holds their handles and
-//! answers simple questions about members and the leader. It has no loop of its own.
+//! Elections, proposals, reads and the peer service run as separate async tasks, which all refer to the same [`RaftGroup`]. The group holds
+//! the handles that these tasks use, and provides information about the members and the leader. The group itself runs no event loop.
 
 use crate::error::ProposeError;
 use crate::fault::FirstFailureCell;
@@ -85,7 +85,7 @@ impl RaftGroup {
         Runtime::scope(0, async { self.raft.stream_append(appends) }).await
     }
 
-    /// Returns the effective membership, committed or not.
+    /// Returns the membership that is currently in effect, even if it is not committed yet.
     pub(crate) fn membership(&self) -> Arc<StoredMembership> {
         self.raft.server_metrics().borrow_watched().membership_config.clone()
     }
@@ -109,8 +109,8 @@ impl RaftGroup {
         self.board.removed.borrow().contains(&node)
     }
 
-    /// Returns the hash of the public key that identifies a member. For this node, it uses the key that is in use now, because the
-    /// membership may still list an older key.
+    /// Returns the hash of the public key that identifies a member. If the member is this node, returns the hash of the node's current key,
+    /// because the membership may still list an older key.
     pub(crate) fn member_key(&self, node: u64) -> Option<KeyHash> {
         if node == self.node {
             return Some(self.options.network.public_key_hash());

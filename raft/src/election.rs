@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until};
 
-/// Sends heartbeats while this node leads, and asks for votes when it has waited long enough.
+/// Sends heartbeats while this node is the leader. Otherwise, asks for votes when the election timeout expires.
 pub(crate) async fn run(core: Arc<RaftGroup>) {
     let timers = &core.timers;
     let draw = |before: u64| stable_hash(&before.to_le_bytes()) >> 8;
@@ -39,8 +39,8 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
             biased;
             () = core.stop.cancelled() => return,
             Some(won) = rounds.next() => {
-                // Check again before starting the election, because the leader may have returned or another election may have begun during
-                // the pre-vote.
+                // The pre-vote is over. Check that an election is still needed, because the leader may have returned or another election
+                // may have begun meanwhile.
                 if won == Some(timers.term()) && timers.may_join_election() {
                     rounds.clear();
                     // Ignore the error. It means that consensus has stopped, which `watch_fatal_error` reports.
@@ -64,8 +64,8 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
             }
             let _ = core.raft.trigger().heartbeat().await;
         } else if is_alone {
-            // This node is the only voter, so it elects itself, unless an election is still in progress. openraft publishes the new state
-            // only after the vote is on disk, and each extra election would start a new term and another disk write.
+            // This node is the only voter, so it elects itself. Do not start an election while an earlier election is in progress, because
+            // each election costs a new term and a disk write. openraft publishes the node's new state only after the vote is on disk.
             if timers.may_join_election()
                 && (state != ServerState::Candidate || timers.time_until_election(random).is_zero())
             {

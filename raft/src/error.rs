@@ -17,7 +17,7 @@ pub enum ProposeError {
         /// Leader known to this node.
         leader: Option<Leader>,
     },
-    /// The command may or may not be executed. Retry with the same request key, or check the state before you repeat it.
+    /// The command may or may not be executed. Retry with the same request key, or check the state before you repeat the command.
     #[error("the outcome is unknown: {reason}; retry with the same request key")]
     Unknown {
         /// Human-readable cause.

@@ -21,7 +21,7 @@ impl FirstFailureCell {
         Self { node, group, folder: folder.into(), first: Arc::new(OnceLock::new()) }
     }
 
-    /// Records the failure if it is the first, and returns it as the [`io::Error`] that openraft expects.
+    /// Stores `error` unless an earlier failure is already stored. Returns `error` as the [`io::Error`] that openraft expects.
     pub(crate) fn record(&self, error: impl Display) -> io::Error {
         let text = error.to_string();
         let _ = self.first.set(text.clone());

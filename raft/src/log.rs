@@ -1,7 +1,8 @@
 //! openraft's log storage, on top of the log of `sched-storage`.
 //!
-//! This file only converts between types, and the store provides the guarantees. Votes and entries share one ordered stream of synced
-//! writes. Appended entries are readable at once, and openraft is notified when they are durable. The first failure is permanent.
+//! This file only converts between types. The following guarantees come from `sched-storage`. Votes and entries share one ordered stream of
+//! synced writes. Appended entries are readable at once, and openraft is notified when they are durable. Once a write has failed, all later
+//! writes fail too.
 
 use crate::fault::FirstFailureCell;
 use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
@@ -20,11 +21,11 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Maximum size of the entries in one message to a follower, and in one read of the log: far below the message limit of peers, and large
-/// enough to make the cost per message negligible.
+/// Maximum size of the entries in one message to a follower, and in one read of the log. The value is far below the size limit for messages
+/// between peers, but large enough to make the cost per message negligible.
 pub(crate) const READ_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// A follower stops accepting appends while its committed but unapplied entries exceed this size. This bounds memory, because openraft
-/// 0.10.2 keeps a thousand such entries regardless of their size. On a leader, the proposer limits the backlog instead.
+/// A follower stops accepting appends while its committed but unapplied entries exceed this size. The limit is needed to bound memory use,
+/// because openraft 0.10.2 keeps a thousand such entries regardless of their size. On a leader, the proposer limits the backlog instead.
 pub(crate) const UNAPPLIED_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// If a read starts more than this many entries before the end of the log, it will probably miss the cache and wait for the disk. Such a
 /// read therefore runs on a blocking thread.
@@ -192,7 +193,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 }
 
-/// Sizes of the entries appended since this process started. They decide when a snapshot is due and how much is purged.
+/// Sizes of the entries appended since this process started. The sizes determine when a snapshot is due and how much of the log is purged.
 ///
 /// One size is kept per log entry, so purging the log also limits the memory used here.
 #[derive(Clone, Default)]
@@ -234,7 +235,8 @@ impl EntrySizes {
         all.saturating_sub(upto)
     }
 
-    /// Returns the lowest index such that the entries between that index and `upto` take at most `bytes` in total.
+    /// Counts backwards from the entry `upto` for as long as the entries fit into `bytes` in total. Returns the lowest index that is
+    /// reached.
     pub(crate) fn first_index_within_bytes(&self, upto: u64, bytes: u64) -> u64 {
         let sums = self.sums.lock();
         let end = sums.partition_point(|(i, _)| *i <= upto);

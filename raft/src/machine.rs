@@ -31,8 +31,8 @@ use std::sync::Arc;
 const BATCH_ENTRIES_MAX: usize = 128;
 /// Maximum total size of the entries in a batch. It limits the memory for staged changes, and the delay before the first reply.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum size of a batch that may be applied directly on the consensus thread. It equals a few dozen commands, which take less than 0.2
-/// ms.
+/// Maximum size of a batch that may be applied directly on the consensus thread. A batch of this size holds a few dozen commands, and takes
+/// less than 0.2 ms to apply.
 const INLINE_APPLY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of records that a batch may read when it is applied on the consensus thread. This also bounds the writes, because a
 /// command must read a record to change it.
@@ -231,7 +231,7 @@ enum ApplyError {
     Unknown(u64, codec::DecodeError),
 }
 
-/// Returns openraft's metadata for the applied position of tables or a snapshot.
+/// Converts the applied state (log position and membership) of the tables or of a snapshot into openraft's snapshot metadata.
 pub(crate) fn to_snapshot_meta(applied: &AppliedState) -> Result<SnapshotMeta, String> {
     Ok(SnapshotMeta {
         last_log_id: applied.last.as_ref().map(to_log_id),
@@ -308,8 +308,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Copies one of this node's own snapshots so that it can be installed. This is needed after a crash, when the snapshot can be newer than
-/// the tables, because writes to the tables are not synced.
+/// Copies one of this node's own snapshots, so that the node can install the copy. Writes to the tables are not synced, so after a crash
+/// the tables can be older than the snapshot and must be restored from it.
 fn copy_snapshot(
     snapshots: &dyn Snapshots,
     reader: &dyn SnapshotReader,
@@ -322,7 +322,7 @@ fn copy_snapshot(
         while offset < file.size {
             let bytes = reader.read(&file.name, offset, COPY_CHUNK_BYTES)?;
             if bytes.is_empty() {
-                // The file is too short. `finish` detects this by its size.
+                // The file is shorter than the manifest says. `finish` checks the size, and reports the error.
                 break;
             }
             writer.write_chunk(&file.name, offset, &bytes)?;

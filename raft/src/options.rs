@@ -71,7 +71,8 @@ pub struct Options {
     pub key_holder: Option<Arc<dyn KeyHolder>>,
     /// Clock for the timestamp of each entry.
     pub clock: Clock,
-    /// Seed of the random election timeouts; random by default. The simulation sets it, to replay a run.
+    /// Seed for choosing the election timeouts. By default the seed is random. The simulation sets a fixed seed to get reproducible
+    /// results.
     pub seed: u64,
     /// The function that applies a log entry; [`apply_entry`] by default. The simulation passes deliberately faulty functions, to test that
     /// its checks detect them.
@@ -80,12 +81,12 @@ pub struct Options {
     pub on_fatal: FatalHook,
     /// Heartbeat interval of the leader.
     pub heartbeat_ms: u64,
-    /// After the leader's lease has expired, a follower waits for a random time before it asks for votes. This is the minimum of that time.
+    /// Lower bound of the random time that a follower waits before it asks for votes. The wait begins when the leader's lease expires.
     pub election_timeout_ms_min: u64,
-    /// Upper bound of the random time that a follower waits before it asks for votes. It is also the length of the leader's lease, which
-    /// starts at the leader's last message.
+    /// Upper bound of the random time that a follower waits before it asks for votes. The leader's lease also lasts this long, counted from
+    /// the leader's last message.
     pub election_timeout_ms_max: u64,
-    /// Entries between two snapshots. An entry holds up to 1024 commands.
+    /// Number of log entries between two snapshots. An entry holds up to 1024 commands.
     pub snapshot_entries: u64,
     /// Number of bytes written to the log that triggers a snapshot, even if `snapshot_entries` is not reached yet.
     pub snapshot_bytes: u64,
@@ -102,9 +103,9 @@ pub struct Options {
     /// each entry.
     pub in_flight_entries_max: usize,
     /// Approximate maximum number of client commands that are proposed and not yet applied. A new command may have to wait for this many
-    /// others. Calls with many commands are split into parts of half this size. A higher limit raises the throughput with distant peers:
-    /// with a round trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time that a client with few
-    /// commands waits behind busy clients.
+    /// earlier commands. Calls with many commands are split into parts of half this size. A higher limit raises the throughput with distant
+    /// peers: with a round trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time that a client
+    /// with few commands waits behind busy clients.
     pub in_flight_items_max: usize,
     /// Timeout for a proposed command. When it expires, the caller gets an `Overloaded` error if the command was still in the queue, and
     /// otherwise an `Unknown` error.
@@ -131,7 +132,8 @@ impl Options {
             rejoin: false,
             key_holder: None,
             clock,
-            // Use the hasher's random keys, because the standard library has no other source of random numbers.
+            // Get a random seed by hashing a constant with `RandomState`, which is randomly initialized. The standard library has no other
+            // source of random numbers.
             seed: RandomState::new().hash_one(0),
             apply: apply_entry,
             on_fatal: Arc::new(log_and_exit),
@@ -199,8 +201,8 @@ pub(crate) fn check_address(option: &'static str, address: &str) -> Result<(), R
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0) => {}
         _ => return bad("has no host or no port"),
     }
-    // Check that the address is valid as the authority of a URI, because every connection attempt uses it that way and would otherwise
-    // fail.
+    // Check that the address is valid as the host and port of a URL. Each connection attempt builds a URL from the address, so an invalid
+    // address could never be reached.
     match format!("http://{address}").parse::<tonic::transport::Uri>() {
         Ok(uri) if uri.authority().is_some_and(|a| a.as_str() == address) => Ok(()),
         _ => bad("is not a network address"),

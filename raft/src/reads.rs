@@ -45,8 +45,8 @@ pub(crate) async fn read_barrier(core: &RaftGroup) -> Result<(), ProposeError> {
     }
 }
 
-/// See [`crate::Replica::wait_caught_up`]. It also waits for a message from the leader. A read barrier is not enough: if the log has not
-/// grown, the barrier succeeds even though the leader cannot reach this node.
+/// Implements [`crate::Replica::wait_caught_up`] by waiting for both a message from the leader and a read barrier. The barrier alone is not
+/// enough: as long as the log has not grown, the barrier succeeds even if the leader cannot reach this node.
 pub(crate) async fn catch_up(core: &RaftGroup) {
     let is_reached = || core.is_leader() || core.leader_contacts.load(Ordering::Relaxed) > 0;
     while !is_reached() || read_barrier(core).await.is_err() {
@@ -67,7 +67,7 @@ pub(crate) async fn confirm_leadership(core: &RaftGroup) -> Result<(), ProposeEr
     }
 }
 
-/// Returns the index that a peer must apply before a read that begins now. Only a leader knows it.
+/// Returns the log index that a peer must have applied before the peer can serve a read that begins now. Only the leader knows this index.
 pub(crate) async fn read_index_for_peer(core: &RaftGroup) -> Result<ReadIndex, ProposeError> {
     wait_for_next_read_index(&core.reads.peers).await
 }
@@ -90,7 +90,8 @@ async fn serve_read_index_requests(core: Arc<RaftGroup>, mut waiting: mpsc::Rece
             taken = waiting.recv_many(&mut waiters, WAITING_READS_MAX) => if taken == 0 { return },
             () = core.stop.cancelled() => return,
         }
-        // Reads that arrive from here on wait for the next quorum round, because a round is valid only for reads that began before it.
+        // Reads that arrive from now on must wait for the next quorum round, because a round covers only the reads that arrived before the
+        // round began.
         let answer = tokio::select! {
             answer = obtain_read_index(&core, forward) => answer,
             () = core.stop.cancelled() => return,
@@ -102,9 +103,9 @@ async fn serve_read_index_requests(core: Arc<RaftGroup>, mut waiting: mpsc::Rece
     }
 }
 
-/// Asks the leader for the read index, and asks again whenever this node's role or its leader changes. Otherwise a hung or partitioned
-/// leader would block every read on this node until the timeout. Asking again is safe, because the new quorum round also begins after the
-/// reads arrived.
+/// Asks the leader for the read index, and asks again whenever this node's role or its leader changes. If this node asked only once, a hung
+/// or partitioned leader would block every read on this node until the timeout. Asking again is safe, because the new quorum check, like
+/// the first, begins after the waiting reads arrived.
 async fn obtain_read_index(core: &RaftGroup, forward: bool) -> Result<ReadIndex, ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let mut roles = core.roles.subscribe();

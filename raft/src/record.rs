@@ -76,7 +76,7 @@ struct MembershipV1 {
 pub(crate) struct Members {
     /// The current members.
     pub(crate) current: StoredMembership,
-    /// Ids of removed members, newest last. They distinguish a removed node from a new member that this node does not know yet.
+    /// Ids of removed members, newest last. With this list, a node can tell whether an unknown peer is a removed member or a new member.
     pub(crate) removed: Vec<u64>,
 }
 

@@ -48,7 +48,7 @@ const GROUP: u32 = 0;
 /// How long to wait at shutdown for the replica's background tasks to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A replica of the log and of the tables. Clones share it.
+/// A handle to a replica of the log and the tables. All clones of the handle refer to the same replica.
 #[derive(Clone)]
 pub struct Replica {
     core: Arc<RaftGroup>,
@@ -91,15 +91,15 @@ impl Replica {
         Ok(Self { core })
     }
 
-    /// Returns the id of this node, which was created with its data folder.
+    /// Returns this node's id. The id was generated when the node's data folder was created.
     pub fn node(&self) -> NodeId {
         NodeId(self.core.node)
     }
 
-    /// Proposes client commands and waits until they are applied here. Returns one result per item, in order.
+    /// Proposes client commands and waits until they are applied on this node. Returns one result per item, in order.
     ///
-    /// The waiting commands of all callers share log entries. Each item succeeds or fails on its own. Dropping the future stops only the
-    /// wait: proposed commands are still executed. Fair queuing applies between origins: see [`CommandOrigin`].
+    /// Queued commands from different callers are combined into shared log entries. Each item succeeds or fails on its own. Dropping the
+    /// future stops only the wait: proposed commands are still executed. Fair queuing applies between origins: see [`CommandOrigin`].
     pub async fn propose(
         &self,
         origin: CommandOrigin,
@@ -113,8 +113,8 @@ impl Replica {
         proposer::propose(&self.core, ProposalSource::Internal, items).await
     }
 
-    /// Proposes the leader's own commands without triggering a log entry at once. They join the next entry that is proposed anyway, or get
-    /// their own entry after `delay`. They stay ahead of the leader's later commands.
+    /// Proposes the leader's own commands without triggering a log entry at once. The commands join the next log entry, or get their own
+    /// entry if no entry is proposed within `delay`. In the log, they come before any commands that the leader proposes later.
     pub async fn propose_within_delay(
         &self,
         delay: Duration,
@@ -135,8 +135,9 @@ impl Replica {
 
     /// Waits until this node's tables hold everything that any node acknowledged before the call.
     ///
-    /// The leader confirms its leadership with a quorum, in one round shared by all waiting reads; a follower asks the leader. The round
-    /// begins after the call, so it also proves that the leader was not deposed before the call.
+    /// The leader asks a quorum to confirm its leadership, and all waiting reads share one round of confirmations. If this node is a
+    /// follower, it asks the leader to run that round. The round begins after this call, so a successful round also proves that the leader
+    /// had not been replaced at the time of the call.
     ///
     /// # Errors
     /// Fails if there is no leader, or the leader could not confirm its leadership in time.
@@ -164,9 +165,10 @@ impl Replica {
         self.core.views.state_store().view()
     }
 
-    /// Returns a view of this node's current tables. All callers share the same view until more entries are applied. It is cheaper than
-    /// [`view`](Self::view) for reading records that every call needs. It is slower for scans: a scan notes which deleted entries can be
-    /// skipped, but only views created afterwards benefit from that.
+    /// Returns a view of this node's current tables. All callers share the same view until more entries are applied. The shared view is
+    /// cheaper than [`view`](Self::view) for reading records that every call needs. However, scans are slower on the shared view. A scan
+    /// remembers the ranges of deleted entries that it finds, so that later scans can skip them. But only views that are created afterwards
+    /// know about these ranges.
     pub fn shared_view(&self) -> StateView {
         self.core.views.shared_view()
     }
@@ -282,10 +284,10 @@ impl Replica {
 
     /// Adds a node as a learner, or updates the address of a member.
     ///
-    /// The node must first reply at this address under its own id.
+    /// This method first contacts `peer_address`, and checks that the node there has the id `node`.
     ///
     /// # Errors
-    /// Fails if this node is not the leader, the address belongs to another node, or the change was not committed.
+    /// Fails if this replica is not the leader, the address belongs to another node, or the change was not committed.
     pub async fn add_learner(&self, node: NodeId, peer_address: String) -> Result<(), RaftError> {
         join::add_or_update_member(&self.core, node.0, &peer_address, self.core.member_key(node.0)).await
     }
@@ -306,7 +308,8 @@ impl Replica {
         join::change_voters(&self.core, &voters, false).await
     }
 
-    /// Whether a change of voters is half done, so that both the old and the new set of voters take part in decisions (joint consensus).
+    /// Whether a change of voters is half done. In this phase (joint consensus), both the old and the new set of voters take part in
+    /// decisions.
     pub fn is_joint_consensus(&self) -> bool {
         self.core.membership().membership().get_joint_config().len() > 1
     }
@@ -391,9 +394,9 @@ fn shutdown_error() -> RaftError {
 
 /// Builds a snapshot if the tables are ahead of the log.
 ///
-/// A leader may apply entries that other members have synced before it has synced them itself. After a power cut, such entries can be
-/// missing from its log although the tables contain their changes. openraft then continues the log after the applied entries, which
-/// requires a snapshot that covers them.
+/// A leader may apply entries once enough other members have synced them, even if its own copies are not on disk yet. After a power cut,
+/// such entries can be missing from its log although the tables contain their changes. openraft then continues the log after the applied
+/// entries, which requires a snapshot that covers them.
 fn snapshot_if_tables_ahead(group: &RaftGroupStorage) -> Result<(), StorageError> {
     let last = group.log.last_entry()?.map(|(index, _)| index);
     let last = last.max(group.log.last_purged_position().map(|purged| purged.index));
@@ -488,7 +491,7 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         // count.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // A follower gets a snapshot only if the log it needs was purged, not because it lags.
+        // Send a snapshot only if a follower needs log entries that were purged. Lag alone never triggers a snapshot transfer.
         replication_lag_threshold: u64::MAX,
         max_payload_entries: 256,
         backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
@@ -522,7 +525,7 @@ pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
             voter: voters.contains(node),
             reachable: if own { Some(true) } else { reachable },
             lag_entries: lag_entries(matched, metrics.last_log_index),
-            // Report this only for reachable members, because a new leader does not know which entries an unreachable member has.
+            // Set `needs_snapshot` only for reachable members, because a new leader does not know which entries an unreachable member has.
             needs_snapshot: !own && reachable == Some(true) && matched < purged,
             refuses: core.peers.refusals.reason(*node),
         }

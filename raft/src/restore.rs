@@ -13,9 +13,9 @@ const PLACEHOLDER_ADDRESS: &str = "localhost:1";
 
 /// Makes this node the only member of a new cluster that starts from the state in the node's tables. `key` is the node's own key.
 ///
-/// The log of the new cluster begins at `index`, or after the last applied entry if that is later. Its first term is higher than the last
-/// applied entry's term. Attempt tokens and session ids derive from log positions, so the new cluster cannot reuse a token or id from the
-/// restored state.
+/// The log of the new cluster begins at `index`, or after the last applied entry if that is later. The new cluster's first term is higher
+/// than the last applied entry's term. Attempt tokens and session ids derive from log positions, so the new cluster cannot reuse a token or
+/// id from the restored state.
 ///
 /// # Errors
 /// Fails if the data folder belongs to a cluster already, or cannot be written.

@@ -47,8 +47,8 @@ pub struct Member {
     pub lag_entries: Option<u64>,
     /// Whether the member needs a snapshot, because the leader has purged log entries that the member lacks. Known on the leader only.
     pub needs_snapshot: bool,
-    /// The reason why the member currently rejects this node's messages, if it does. This happens if either node was started with another
-    /// node's data folder or address.
+    /// The reason why the member currently rejects this node's messages, if any. This happens if one of the two nodes was started with a
+    /// data folder or address that belongs to a different node.
     pub refuses: Option<String>,
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// of workers expire.
 pub(crate) const TIMEOUT_FACTOR_MAX: u32 = 4;
 
-/// Increased election timeouts are halved after this much time without delays or failed elections.
+/// If the election timeouts have been increased, they are halved once this much time has passed without delays or failed elections.
 const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A leader gives up its role if it has not heard from a quorum for this many lease periods.
@@ -39,11 +39,11 @@ struct State {
     silence: Option<Duration>,
     /// Time since this node last voted or asked for votes.
     waited: Duration,
-    /// No new election starts before this time, so that the nodes can write the votes of the current election to disk. `None` while this
-    /// node writes a vote.
+    /// Earliest time at which a new election may start. Until then, nodes may still be saving their votes for the current election to disk.
+    /// `None` while this node is saving a vote.
     writes_until: Option<Instant>,
     factor: u32,
-    /// Time at which `factor` last changed or was confirmed to be necessary.
+    /// The last time that `factor`, the multiplier for the election timeouts, was changed or turned out to be still needed.
     adapted_at: Instant,
     /// The latest term in which this node's election timeout expired, and the time of the first expiry in that term.
     expired: Option<(u64, Instant)>,
@@ -192,8 +192,8 @@ impl ElectionTimers {
         !self.has_leader() && !self.current_state().is_awaiting_election_writes()
     }
 
-    /// Whether this leader has paused its heartbeats because no quorum replies to it. It periodically resumes them for one lease period, in
-    /// case no other node can win an election.
+    /// Whether this leader has paused its heartbeats because it gets no replies from a quorum. The leader periodically resumes the
+    /// heartbeats for one lease period, in case no other node can win an election.
     pub(crate) fn is_withholding_heartbeats(&self) -> bool {
         let (state, lease) = (self.current_state(), self.spread.end);
         let limit = lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
@@ -238,8 +238,8 @@ impl ElectionTimers {
     pub(crate) fn record_timer_delay(&self, late: Duration) -> bool {
         let is_long = late >= self.spread.start;
         let mut state = self.current_state();
-        // Ignore a delay that is at least twice as long as the leader's lease. Such a delay means that the process was frozen. Doubling the
-        // election timeouts would not have helped, and would only slow the next election.
+        // Ignore a delay that is at least twice as long as the leader's lease. Such a delay means that the process was frozen. Even doubled
+        // election timeouts would not cover such a delay, so doubling them would only slow the next election.
         let too_short = self.spread.start * state.factor..2 * self.spread.end * state.factor;
         if too_short.contains(&late) {
             state.increase_timeouts("this node did not run");

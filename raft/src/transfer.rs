@@ -42,7 +42,7 @@ pub(crate) async fn transfer_leadership(core: &RaftGroup, timeout: Duration) -> 
     Ok(())
 }
 
-/// Returns the voter at position `turn` in the ranking of successors. After the last voter, it starts again with the first.
+/// Ranks the other voters as possible successors, and returns the voter at index `turn`. The index wraps around at the end of the list.
 fn pick_successor(core: &RaftGroup, turn: usize) -> Option<u64> {
     let others = members(core).into_iter().filter(|member| member.node.0 != core.node);
     let voters = rank_successors(others.filter(|member| member.voter).collect());

@@ -48,8 +48,8 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// Callback for the outcome of a proposal. It runs directly in the task that determines the outcome, which saves waking another task. So it
-/// must not block. If it is dropped without being called, the outcome is unknown.
+/// Callback for the outcome of a proposal. The callback must not block, because it runs directly in the tokio task that determines the
+/// outcome. Running there saves waking another task. If the callback is dropped without being called, the outcome is unknown.
 pub(crate) struct ProposalCallback<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> ProposalCallback<T> {
@@ -94,7 +94,7 @@ pub(crate) struct MemberInfo {
     pub(crate) key: KeyHash,
 }
 
-/// An encoded [`sched_core::command::Entry`]: encoded once by the proposer, decoded once when each replica applies it.
+/// An encoded [`sched_core::command::Entry`]. The proposer encodes the entry once, and each replica decodes it once to apply it.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct EncodedCommands(pub(crate) Bytes);
 
@@ -124,7 +124,7 @@ pub(crate) struct LogEntry {
 }
 
 impl LogEntry {
-    /// Creates an entry whose `id` and `payload` were decoded from `record`. It keeps `record`, so it need not be encoded again.
+    /// Creates an entry whose `id` and `payload` were decoded from `record`. The entry keeps `record` to avoid being encoded again.
     pub(crate) fn from_record(id: LogId, payload: Payload, record: Bytes) -> Self {
         Self { record: OnceLock::from(record), ..Self::new(id, payload) }
     }

@@ -1,7 +1,7 @@
-//! The tables, and the view of them that all calls share until the next batch is applied.
+//! The tables and their shared view. All calls use the same view until the next batch of log entries is applied.
 //!
-//! Each call needs a few small records: the token of its caller, the settings, the rules of a namespace. Between two batches they are the
-//! same for all calls. So the shared view reads each record once and caches it. A call then needs no database read, and need not lock the
+//! Each call needs a few small records: the token of its caller, the settings, the rules of a namespace. These records do not change
+//! between two batches, so the shared view reads each record once and caches it. A call then needs no database read, and need not lock the
 //! database to create its own view.
 
 use parking_lot::Mutex;
@@ -37,8 +37,8 @@ impl TablesWithSharedView {
         Box::new(SharedView(view.clone()))
     }
 
-    /// Runs `change`, which modifies the tables. Notify readers of the change only after this function returns, because until then they can
-    /// still get the old shared view.
+    /// Runs `change`, which modifies the tables. The caller must not notify readers before this function returns, because until then
+    /// readers can still get the old shared view.
     pub(crate) fn modify_tables<T>(&self, change: impl FnOnce() -> T) -> T {
         // Drop the shared view before the change as well as after it. Otherwise the tables would have to preserve their old state for that
         // view.
@@ -123,8 +123,8 @@ struct ReadLimitedView {
 }
 
 impl ReadLimitedView {
-    /// Calls `read` with the number of records that may still be read, and charges the read to that allowance. The charge is one for the
-    /// call, plus the number of records in the result, as counted by `records`.
+    /// Calls `read` with the number of records that may still be read, and then reduces that allowance. The call itself costs 1, and each
+    /// record in the result costs 1 more. The function `records` counts the records in the result.
     fn read_within_limit<T>(
         &self,
         read: impl FnOnce(usize) -> Result<T, StorageFault>,

@@ -1,4 +1,4 @@
-//! Background tasks that observe consensus: role changes, fatal failures, snapshot and purge triggers.
+//! Background tasks that watch the Raft state. They detect role changes and fatal failures, and trigger snapshots and log purges.
 //!
 //! openraft publishes its state as metrics. These tasks turn changes of the metrics into actions, and end when the replica stops.
 
@@ -60,8 +60,8 @@ fn differs_beyond_contact(new: &RaftServerMetrics<TypeConfig>, old: &RaftServerM
 }
 
 /// Whether a quorum replied to this leader recently. The check is needed because openraft treats an isolated node as leader until it hears
-/// of a new leader. If this node itself was stalled, that time also counts as silence from the quorum. This is intended: after a stall, the
-/// leader's duties must restart with fresh leases.
+/// of a new leader. If this node itself was stalled, that time also counts as time without replies. This is deliberate: after a stall, the
+/// leader must restart its duties with fresh leases.
 fn has_quorum_contact(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> bool {
     if metrics.membership_config.voter_ids().count() < 2 {
         return true;
@@ -71,7 +71,8 @@ fn has_quorum_contact(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>)
     acked.is_none_or(|at| at.into_inner().elapsed() < limit)
 }
 
-/// Whether the role can change when an entry is applied. This is true only on a leader that has not yet applied an entry of its term.
+/// Whether applying a log entry can change this node's role. That is possible only on a leader that has not yet applied an entry of its own
+/// term.
 fn role_may_change_on_apply(metrics: &RaftServerMetrics<TypeConfig>, core: &RaftGroup) -> bool {
     metrics.state == ServerState::Leader && !core.roles.borrow().leading
 }
@@ -159,7 +160,7 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
         let upto = snapshot
             .saturating_sub(core.options.log_keep_entries)
             .max(sizes.first_index_within_bytes(snapshot, core.options.log_keep_bytes).saturating_sub(1));
-        // Purge once per snapshot, as each purge is a write that delays the log.
+        // Purge the log only once per snapshot, because each purge is a disk write that delays other writes to the log.
         let due = upto > purged && std::mem::replace(&mut purged_for, snapshot) != snapshot;
         if due && core.raft.trigger().purge_log(upto.min(snapshot)).await.is_err() {
             return;

@@ -1,7 +1,7 @@
 //! The data folder: layout, identity and the lock against concurrent use by another process.
 //!
-//! The node id is created with the folder, because a node that has lost its log and vote must not return under its old id. So a folder that
-//! lacks its identity or its log is rejected instead of repaired.
+//! The node id is created with the folder, because a node that has lost its log and vote must not return under its old id. For the same
+//! reason, a folder that lacks its identity file or its log is rejected instead of repaired.
 
 use crate::context::{GroupContext, Lock};
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
@@ -236,7 +236,8 @@ impl GroupContext {
         let snapshots = StoredSnapshots::load(&self)?;
         let state = RocksState::open(&self, log.last_purged_position(), &snapshots)?;
         if !had_log && state.applied_state()?.last.is_some() {
-            // Fail, because the node's stored Raft vote was lost together with the log, so the node could vote twice in one term.
+            // The node's stored Raft vote was lost together with the log. Fail, because without that record the node could vote twice in
+            // one term.
             let problem = "the log and its vote are missing although the tables hold entries";
             return Err(StorageError::damaged(&self.dir, problem, REMEDY_REJOIN));
         }

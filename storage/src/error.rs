@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-/// A disk error or damaged data. Every storage error stops the node. It never becomes the reply to a command, which must be the same on all
-/// replicas.
+/// A disk error or damaged data. Every storage error stops the node. The error never becomes the reply to a command, because replies must
+/// be the same on all replicas.
 ///
-/// Cheap to clone, because the log returns its first failure to every later caller.
+/// The error must be cheap to clone, because the log returns its first failure to every later caller.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     /// An operating system call failed.
@@ -129,7 +129,7 @@ impl StorageError {
     }
 }
 
-/// Adds the file and the attempted operation to the error of an operating system call.
+/// Adds context to an I/O error: the file's path and the operation that failed.
 pub(crate) trait IoContext<T> {
     fn context(self, path: &Path, action: &'static str) -> Result<T>;
 }

@@ -117,7 +117,7 @@ impl ScratchDir {
         Ok(Self { path, kept: false })
     }
 
-    /// Takes ownership of a path at which the caller will create the folder.
+    /// Takes ownership of `path` and removes any existing folder there. The caller creates the new folder.
     pub(crate) fn for_uncreated_path(path: PathBuf) -> Result<Self> {
         remove_tree(&path)?;
         Ok(Self { path, kept: false })

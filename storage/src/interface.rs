@@ -67,7 +67,8 @@ pub type WriteCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 /// Completes when a write and all earlier ones are durable.
 pub type WriteFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
-/// The Raft log and vote: one ordered stream of writes. After the first failure, all writes are rejected.
+/// Stores the Raft log and this node's vote. Writes to both share one queue and are carried out in order. After the first failure, all
+/// writes are rejected.
 pub trait LogStore: Send + Sync {
     /// Appends entries. They must follow the last entry, unless the log is empty.
     ///
@@ -162,7 +163,7 @@ pub trait StateStore: Send + Sync {
 
     /// Returns a consistent view of the current tables. It remains valid if the tables are replaced.
     ///
-    /// Drop the view soon. While it exists, memory and the database keep all older versions of keys that the view may read.
+    /// Drop the view soon. While it exists, old values that it might read cannot be removed from memory or from the database.
     fn view(&self) -> StateView;
 
     /// Returns a view for the writing thread. Reads through this view fail instead of waiting for the disk. Returns `None` if the next
@@ -189,7 +190,7 @@ pub trait Snapshots: Send + Sync {
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>>;
 }
 
-/// A reader of a stored snapshot, which stays on disk until the last reader is dropped.
+/// Reads a stored snapshot. The snapshot stays on disk until its last reader is dropped.
 pub trait SnapshotReader: Send + Sync {
     /// Returns the snapshot's manifest.
     fn manifest(&self) -> &Manifest;

@@ -12,12 +12,12 @@
 //!   tmp/              temporary files; deleted at startup
 //! ```
 //!
-//! Consensus uses it through the traits of `interface.rs`, beginning with [`Storage`].
+//! The Raft layer uses this crate through the traits in `interface.rs`, beginning with [`Storage`].
 //!
-//! Three rules keep this consistent:
+//! Three rules keep the stored data consistent:
 //!
 //! - Log writes are synced before they are acknowledged.
-//! - Table writes are not synced. The tables are a function of the log and record the last applied entry.
+//! - Table writes are not synced. The tables are derived from the log, and record the last applied entry.
 //! - The log is purged only up to a durable snapshot.
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]

@@ -1,6 +1,7 @@
 //! Moves blocking work off the async threads.
 //!
-//! A read of the tables can wait for the disk, and would stall all other tasks of its thread meanwhile.
+//! For example, reading the tables may have to wait for the disk. On an async thread, that wait would stall all other async tasks on the
+//! thread.
 
 use crate::error::{IoContext, StorageError};
 use std::path::Path;
@@ -8,8 +9,8 @@ use std::{panic, thread};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, spawn_blocking};
 
-/// Nice increment that lowers the priority of background work. On busy processors, such a thread still gets a third as much CPU time as a
-/// normal thread.
+/// Amount added to a background thread's nice value, to lower its priority. When the processors are busy, the thread still gets a third as
+/// much CPU time as a normal thread.
 const NICENESS: i32 = 5;
 
 /// Runs blocking work, such as reads of the tables and long computations, on the blocking thread pool.
@@ -29,7 +30,8 @@ pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
 /// Runs `work` at a lower priority than the threads that write and apply the log, and waits for the result. `folder` is used for error
 /// messages.
 ///
-/// The work gets a new thread. A pool thread would stay slow afterwards, because an unprivileged thread cannot raise its priority again.
+/// The work runs on a new thread, because an unprivileged thread cannot raise its priority again. A thread from a pool would keep the low
+/// priority for all later work.
 pub(crate) fn run_at_low_priority<T: Send>(
     folder: &Path,
     work: impl FnOnce() -> Result<T, StorageError> + Send,

@@ -1,9 +1,9 @@
 //! The memory and disk limits of a data folder.
 //!
-//! An operator gives one amount of memory, and this module divides it among the caches and write buffers.
+//! The operator configures only the total amount of memory, and this module divides it among the caches and write buffers.
 
-/// Maximum size of the cache for log entries. A larger cache would only help nodes that are far behind, and the log itself keeps at most
-/// this many bytes for such nodes to catch up from.
+/// Maximum size of the cache for log entries. Only nodes that are far behind could benefit from a larger cache. But the log keeps at most
+/// this many bytes of old entries for such nodes, so a larger cache would be useless.
 const LOG_CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum size of a write buffer for the log. It equals the number of bytes by which the log grows between two snapshots.
@@ -19,7 +19,8 @@ const WRITE_BACK_BYTES_MAX: usize = 16 << 20;
 /// Memory and disk limits. With the defaults, a node with a million tasks needs less than 200 MiB in all.
 #[derive(Clone, Debug)]
 pub struct StorageOptions {
-    /// Size of the cache of durable log entries, in bytes. Entries that are not yet durable are kept in addition.
+    /// Size of the cache of durable log entries, in bytes. Entries that are not yet durable are also kept in memory, but do not count
+    /// towards this size.
     pub log_cache_bytes: usize,
     /// Size of each RocksDB write buffer for the log, in bytes. Up to three such buffers exist at once.
     pub log_buffer_bytes: usize,

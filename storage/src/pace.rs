@@ -5,8 +5,8 @@
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// A transfer that falls behind may send faster to catch up, but only by this much time. Without this allowance, each late timer would
-/// reduce the rate.
+/// A transfer that has fallen behind may send faster to catch up, but it can recover at most this much time. Without catching up, every
+/// timer that fires late would reduce the transfer rate.
 const CATCH_UP_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// Spreads the chunks of a transfer over time.
@@ -26,7 +26,8 @@ impl RateLimiter {
     /// Waits until a chunk of this size may be sent.
     pub async fn wait(&mut self, bytes: usize) {
         let now = Instant::now();
-        // Limit how much lost time is made up for, so that a long delay is not followed by a burst of chunks.
+        // If the sender has fallen behind, let it catch up by at most `CATCH_UP_DELAY_MAX`, so that a long delay is not followed by a burst
+        // of chunks.
         self.next = self.next.max(now.checked_sub(CATCH_UP_DELAY_MAX).unwrap_or(now));
         sleep_until(self.next).await;
         self.next += Duration::from_secs(bytes as u64) / self.bytes_per_second;

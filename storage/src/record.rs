@@ -1,4 +1,5 @@
-//! Records that storage itself reads: the folder's identity and the positions in log and tables.
+//! The record types that this crate decodes itself. They identify the data folder, and say which positions the log and the tables have
+//! reached.
 //!
 //! Log entries, votes and memberships are opaque bytes here, so this crate does not depend on the Raft library.
 

@@ -1,7 +1,7 @@
 //! RocksDB settings, with the reason for each, and conversion of RocksDB errors.
 //!
-//! The log and the tables are separate databases, because the log is synced and short-lived while the tables are neither. They share one
-//! block cache. Files are checked when a database opens, so that damage is detected at startup.
+//! The log and the tables are separate databases, because log entries are synced and short-lived, while table data is unsynced and
+//! long-lived. The two databases share one block cache. Files are checked when a database opens, so that damage is detected at startup.
 
 mod manifest;
 
@@ -22,7 +22,7 @@ pub(crate) const LOG_META_COLUMN_FAMILY: &str = "meta";
 
 /// Maximum number of open files per database. Each one costs a file descriptor and a table reader in memory.
 const OPEN_FILES_MAX: i32 = 256;
-/// Number of write-ahead log files kept for reuse. Overwriting a file syncs faster than appending to one.
+/// Number of write-ahead log files kept for reuse. A sync is faster after overwriting an existing file than after appending to a file.
 const RECYCLED_WAL_FILES: usize = 4;
 /// A file is compacted if any [`TOMBSTONE_WINDOW`] consecutive entries in it include this many deletions. Tables that serve as queues
 /// produce such files.
@@ -35,8 +35,8 @@ const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 4] = [Table::Tasks, Table::Status
 /// Compression for the tables. All RocksDB levels use the same compression, because only then can RocksDB move a file to the next level
 /// without rewriting it. Files that hold tasks qualify for such a move: task ids ascend, so these files do not overlap.
 const TABLE_COMPRESSION: DBCompressionType = DBCompressionType::Lz4;
-/// Number of new (level 0) files at which RocksDB merges them into the table's older files. A higher number saves writes, but each read
-/// must check every level 0 file.
+/// RocksDB merges a table's new (level 0) files into its older files once there are this many new files. A higher number saves writes, but
+/// each read must check every level 0 file.
 const LEVEL0_COMPACTION_TRIGGER: i32 = 4;
 
 /// Splits the block cache into four shards. RocksDB's default shards can be as small as 512 KiB, while a file's Bloom filter can be twice
@@ -49,8 +49,8 @@ const REQUESTS_BLOOM_FILTER_SIZE_RATIO: f64 = 0.005;
 /// RocksDB options for which the `rocksdb` crate has no setter.
 ///
 /// When any snapshot is released, RocksDB 11.8 rewrites each file that overlaps no older file, only to set its sequence numbers to zero
-/// (`ComputeBottommostFilesMarkedForCompaction`). Task ids ascend, so this would affect every file that holds tasks. Setting the delay to
-/// its maximum turns these rewrites off.
+/// (`ComputeBottommostFilesMarkedForCompaction`). Task ids ascend, so this would affect every file that holds tasks. Setting
+/// `bottommost_file_compaction_delay` to its maximum turns these rewrites off.
 const EXTRA_ROCKSDB_OPTIONS: &str = "bottommost_file_compaction_delay=4294967295";
 
 /// State shared by the databases of a data folder.
@@ -81,7 +81,7 @@ impl DbFactory {
         o.create_missing_column_families(true);
         o.set_paranoid_checks(true);
         o.set_max_open_files(OPEN_FILES_MAX);
-        // One compaction and one flush at a time, because a node may have only two cores.
+        // Allow only one compaction and one flush at a time, because a node may have only two cores.
         o.set_max_background_jobs(2);
         o.set_max_subcompactions(1);
         o.set_bytes_per_sync(1 << 20);
@@ -128,8 +128,8 @@ impl DbFactory {
         let mut o = self.common_options();
         o.set_write_buffer_size(self.options.log_buffer_bytes);
         o.set_max_write_buffer_number(3);
-        // Move files out of level 0 early, because a purge can drop whole files in the other levels. The move needs no rewrite, because
-        // entries arrive in key order.
+        // Move files out of level 0 early, because a purge can drop whole files only in the other levels. The move needs no rewrite,
+        // because entries arrive in key order.
         o.set_level_zero_file_num_compaction_trigger(2);
         o.set_target_file_size_base(self.options.log_buffer_bytes as u64);
         // Entries are short-lived and read from memory, so compression is not worth its cost.
@@ -169,8 +169,8 @@ impl DbFactory {
             o.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW, TOMBSTONES_IN_WINDOW, 0.5);
         }
         if name == Table::Audit.name() {
-            // Use universal compaction, because the audit table only grows during its first year. Level compaction in RocksDB 11.8 never
-            // merges files that do not overlap, so each snapshot would leave another small file.
+            // Use universal compaction for the audit table. During the first year, lines are only appended, so the table's files do not
+            // overlap. Level compaction in RocksDB 11.8 never merges such files, so each snapshot would leave another small file.
             o.set_compaction_style(DBCompactionStyle::Universal);
         }
         if name == Table::Requests.name() {
@@ -182,9 +182,9 @@ impl DbFactory {
 
     fn state_options(&self) -> Options {
         let mut o = self.common_options();
-        // Limit the write buffers of all tables together, and let a single table use the whole amount. A lower limit per table would flush
-        // the other tables early, because all tables are flushed together. This matters with large payloads, where one table holds nearly
-        // all data.
+        // Limit the total size of all tables' write buffers, and let a single table use that whole amount. With large payloads, one table
+        // holds nearly all data. If that table had a lower limit, reaching it would flush the other tables early too, because all tables
+        // are flushed together.
         o.set_db_write_buffer_size(self.options.state_buffer_bytes);
         o.set_write_buffer_size(self.options.state_buffer_bytes);
         o.set_max_write_buffer_number(3);
@@ -253,7 +253,7 @@ pub(crate) fn convert_error(
 }
 
 /// Converts an error from opening a database. I/O errors (a full disk, missing permissions) and unsupported operations do not count as
-/// damage. Missing files and all other errors do.
+/// damage. Missing files and all other errors are reported as damage.
 fn convert_open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -> StorageError {
     let message = e.to_string();
     match e.kind() {

@@ -1,7 +1,7 @@
-//! The cluster key: the secret that creates a cluster.
+//! The cluster key: the secret from which a cluster is created.
 //!
-//! The key signs the certificates of nodes. The admin token and the keys that encrypt secrets are derived from it, so an operator has only
-//! one file to protect.
+//! The key signs the certificates of nodes. The admin token and the keys that encrypt secrets are derived from the cluster key, so an
+//! operator has only one file to protect.
 
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, encode_base32, sha256};
@@ -24,8 +24,8 @@ const CERTIFICATES_MAX: usize = 7;
 
 /// A P-256 private key with its certificate, which is the cluster's certificate authority.
 ///
-/// The certificate is either self-signed or issued by another authority. In the second case, the key file also contains the certificates of
-/// the authorities above it, in order.
+/// The certificate is either self-signed or issued by another authority. If another authority issued it, the key file also contains the
+/// chain of issuer certificates, in order.
 pub struct ClusterKey {
     issuer: Issuer<'static, KeyPair>,
     /// The cluster's certificate, followed by the certificates of its issuing authorities.
@@ -48,8 +48,8 @@ impl ClusterKey {
         Self::new(key, vec![certificate.into()])
     }
 
-    /// Generates a new cluster key, and signs its certificate with this key. So clients that know only this key's fingerprint also accept
-    /// nodes that use the new key.
+    /// Generates a new cluster key, and signs the new key's certificate with this key. Because of that signature, clients that know only
+    /// this key's fingerprint also accept nodes that use the new key.
     ///
     /// # Errors
     /// Fails if the system's random number generator is unavailable, the certificate chain would get too long, or this key's certificate
@@ -84,7 +84,7 @@ impl ClusterKey {
         let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.into_contents().into()).collect();
         check_chain(&chain, &key)?;
         let cluster = Self::new(key, chain)?;
-        // Issue a trial certificate, because the authority may have constraints that the checks above do not cover.
+        // Issue a trial certificate, because the cluster's CA certificate may have constraints that the checks above do not cover.
         cluster.issue_node_certificate(&NodeKey::generate()?, 0)?;
         Ok(cluster)
     }
@@ -132,7 +132,8 @@ impl ClusterKey {
         Self::from_pem(&text).map(Some).map_err(|e| e.with_file_path(path))
     }
 
-    /// Reads a key file, or creates it with a new key. Processes that do so at the same time get the same key.
+    /// Reads a key file, or creates it with a new key. If several processes try to create the file at the same time, they all get the same
+    /// key.
     ///
     /// # Errors
     /// Fails in the same cases as [`read`](Self::read), or if the file cannot be written.
@@ -187,8 +188,8 @@ impl ClusterKey {
         Token::new(self.fingerprint(), ADMIN_TOKEN_ID, admin_secret(&self.root))
     }
 
-    /// Whether `token` is the admin token derived from this key. The cluster fingerprint in the token is ignored, because users can
-    /// override it.
+    /// Whether `token` is the admin token derived from this key. Only the token's id and secret are compared. Its cluster fingerprint just
+    /// tells the client which servers to trust, and a user may have replaced it through `SCHED_TRUST`.
     pub fn is_admin_token(&self, token: &Token) -> bool {
         token.is_admin() && self.admin.matches(token)
     }
@@ -211,7 +212,8 @@ fn admin_secret(root: &Prk) -> Secret {
     Secret::from_bytes(derive_key_bytes(root, "admin token", &[]))
 }
 
-/// Derives a key. Each part is preceded by its length, so that different parts never give the same input.
+/// Derives a key from `root`, `label` and `parts`. Each part is prefixed with its length, so that `["ab", "c"]` and `["a", "bc"]` give
+/// different keys.
 #[allow(clippy::expect_used, reason = "HKDF fails only for more than 255 hashes of output; this is one")]
 fn derive_key_bytes(root: &Prk, label: &str, parts: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let mut info = Vec::new();

@@ -1,6 +1,7 @@
 //! The clusters that a user has logged in to.
 //!
-//! Each login is a named *context* with addresses and a token. The file contains secrets, so only its owner may read it.
+//! Each login is a named *context* with addresses and a token. The contexts are stored in `contexts.toml`. That file contains secrets, so
+//! only its owner may read it.
 
 use crate::error::{Result, TrustError};
 use crate::{Token, files};

@@ -128,8 +128,8 @@ impl Credentials {
         key.map(|path| Self::new(Source::Key(path))).ok_or(CredentialsError::Missing)
     }
 
-    /// Finds credentials for a cluster on this machine. If it finds no credentials, it creates the user's own cluster key, as the first
-    /// node would. This lets a client start before the nodes.
+    /// Finds credentials for a cluster on this machine. If there are none, creates a cluster key for the current user. Normally the first
+    /// node creates this key. Creating it here too allows a client to start before the nodes.
     ///
     /// # Errors
     /// Fails if [`find`](Self::find) finds unusable credentials, or if the key cannot be created.

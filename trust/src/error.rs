@@ -1,6 +1,6 @@
-//! Errors of keys, certificates and their files.
+//! Errors that concern keys, certificates and the files that hold them.
 //!
-//! An error names the file if there is one, so that an operator knows what to repair.
+//! If a file is involved, the error includes its path, so that an operator knows what to repair.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -83,7 +83,7 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
 pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
     let file = write_temp_file(path, text, None)?;
     match file.persist_noclobber(path) {
-        // Sync the folder anyway, because the process that created the file may not have done so yet.
+        // The file already exists, but the process that created it may not have synced the folder yet. So sync the folder here too.
         Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists => sync_folder(path).map(|()| false),
         Err(e) => Err(TrustError::io(path, "create", e.error)),
         Ok(_) => sync_folder(path).map(|()| true),

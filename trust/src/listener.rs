@@ -20,13 +20,13 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Timeout for a new connection. Within it, a TLS connection must complete its handshake and be handed to the server. A plaintext
-/// connection must receive its response.
+/// Time within which a new TLS connection must complete its handshake and be handed to the server. A plaintext connection must receive its
+/// response within the same time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum value for the limit on concurrent handshakes. A handshake takes about a millisecond, so a port with few clients never reaches
-/// this limit.
+/// The limit on concurrent handshakes is never set lower than this. A handshake takes about a millisecond, so a port with few clients never
+/// reaches the limit.
 const HANDSHAKE_LIMIT_MIN: usize = 256;
-/// First byte of a TLS connection: a record of the type "handshake". HTTP begins with a letter.
+/// First byte of a TLS connection, which marks a handshake record. In contrast, a plain HTTP request begins with a letter.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 22;
 /// Pause after a failed accept. Usually the process is out of file handles, and an immediate retry only wastes CPU time.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -46,8 +46,8 @@ impl Listener {
         Self::with_handshake_limit(0, listener, tls, plain)
     }
 
-    /// Starts to accept connections. The limit on concurrent handshakes is `clients`, but at least 256. A high limit matters after a
-    /// failover, when all workers connect at once. Needs a tokio runtime.
+    /// Starts to accept connections. The limit on concurrent handshakes is `clients` or 256, whichever is larger. A high limit matters
+    /// after a failover, when all workers connect at once. Needs a tokio runtime.
     pub fn with_handshake_limit(
         clients: usize,
         listener: TcpListener,
@@ -63,7 +63,7 @@ impl Listener {
         Self { ready, _accepting: AbortOnDropHandle::new(accepting) }
     }
 
-    /// Returns the next connection with TLS and the client's address. Returns `None` only when the runtime ends.
+    /// Returns the next TLS connection, together with the client's address. Returns `None` only when the runtime ends.
     ///
     /// Cancelling the call loses no connection.
     pub async fn accept(&mut self) -> Option<Connection> {

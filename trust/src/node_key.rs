@@ -85,7 +85,7 @@ impl NodeCertificate {
         Self { certificate: certificate.into(), above: above.to_vec(), key: key.key_pair().serialize_der().into() }
     }
 
-    /// Whether clients that trust this cluster accept the certificate.
+    /// Checks that a client that trusts `cluster` would accept this certificate.
     pub(crate) fn verify(&self, cluster: Fingerprint) -> Result<(), UntrustedServerError> {
         verify_chain(&self.certificate, &self.above, cluster)
     }

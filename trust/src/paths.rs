@@ -18,8 +18,8 @@ pub fn node_key_path(data: &Path) -> PathBuf {
     data.join("keys/node.key")
 }
 
-/// Returns the file with the user's own cluster key, which all nodes and clients of this user on this machine share:
-/// `$XDG_STATE_HOME/sched/cluster.key`. Returns `None` if the user has no home folder.
+/// Returns the path of the user's own cluster key, `$XDG_STATE_HOME/sched/cluster.key`. All nodes and clients that the user runs on this
+/// machine share that key. Returns `None` if the user has no home folder.
 pub fn user_cluster_key_path(environment: Environment<'_>) -> Option<PathBuf> {
     Some(xdg_base_dir(environment, "XDG_STATE_HOME", ".local/state")?.join("sched/cluster.key"))
 }

@@ -30,7 +30,7 @@ pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
     Ok(blocks)
 }
 
-/// Returns the only private key among the blocks of a file.
+/// Returns the private key from a file's PEM blocks. The blocks must contain exactly one private key.
 pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
     let refuse = |problem: &str| Err(TrustError::Key(problem.to_owned()));
     let mut keys = blocks.iter().filter(|block| block.tag().ends_with(PRIVATE_KEY_PEM_LABEL));

@@ -1,7 +1,7 @@
 //! Serves health checks and the cluster's certificate to clients that do not use TLS. Any other request gets an error that says to use TLS.
 //!
-//! Probes often cannot verify a certificate, and a new client does not have the cluster's certificate yet. Nothing that needs
-//! authentication is served here.
+//! These requests must work without TLS, because health probes often cannot verify a certificate, and a new client does not have the
+//! cluster's certificate yet. Nothing that needs authentication is served here.
 
 use crate::ClusterKey;
 use arc_swap::ArcSwap;
@@ -30,9 +30,9 @@ type ReadinessCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 /// |---|---|
 /// | `/livez` | 200 while the process runs |
 /// | `/readyz` | 200 or 503, with the reason |
-/// | `/trust` | the cluster's certificate, which clients compare with their fingerprint |
+/// | `/trust` | the cluster's certificate, which clients compare with the fingerprint that they trust |
 ///
-/// Clones share the certificate.
+/// Clones of this handler share the certificate.
 #[derive(Clone)]
 pub struct PlaintextHandler {
     certificates: Arc<ArcSwap<String>>,

@@ -47,8 +47,8 @@ impl ServerTls {
         Ok(())
     }
 
-    /// Adds a certificate for clients such as browsers, monitoring systems and load balancers, which do not ask for the cluster's internal
-    /// server name.
+    /// Adds a certificate for browsers, monitoring systems and load balancers. The server presents it to every client that does not ask for
+    /// the cluster's internal server name.
     #[must_use]
     pub fn with_web_certificate(self, web: Arc<WebCertificate>) -> Self {
         let web = Some(web);

@@ -30,8 +30,8 @@ pub(crate) fn build_server_config(
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-    // Disable session resumption, because a resumed session would keep the identity of a removed node. This costs little, because clients
-    // connect rarely.
+    // Disable session resumption, because a removed node could resume an old session and still be authenticated. Doing without resumption
+    // costs little, because clients connect rarely.
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }

@@ -22,8 +22,8 @@ pub(crate) const ADMIN_TOKEN_ID: u64 = 0;
 
 /// The secret part of a token: 256 random bits.
 ///
-/// The creator of a token also creates its secret, and sends only the hash to the cluster. So the call that creates the token reveals the
-/// secret to no other program. That call can also be retried safely, because a lost reply does not lose the secret.
+/// The creator of a token also creates its secret, and sends only the hash to the cluster. So no other program sees the secret when the
+/// token is created. The request can also be retried safely, because the creator still has the secret if the reply is lost.
 #[derive(Clone)]
 pub struct Secret(Zeroizing<[u8; 32]>);
 

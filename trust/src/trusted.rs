@@ -18,11 +18,11 @@ const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_se
 
 /// The servers that a client trusts.
 ///
-/// rustls also makes the server prove that it has the key of its certificate.
+/// In addition to the checks described below, rustls verifies that the server holds the private key for its certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrustAnchor {
     /// Trusts every node of a cluster. The server's chain must include the cluster certificate with this fingerprint. The server's own
-    /// certificate must chain to it, and be valid for [`CLUSTER_TLS_SERVER_NAME`].
+    /// certificate must chain to that cluster certificate, and be valid for [`CLUSTER_TLS_SERVER_NAME`].
     Cluster(Fingerprint),
     /// Trusts only the node with this key. Cluster members use this, because they know each other's keys.
     Node(KeyHash),

@@ -1,6 +1,6 @@
-//! The certificate that a node presents to browsers, monitoring and load balancers. Nothing in the cluster depends on it.
+//! The certificate that a node presents to browsers, monitoring and load balancers. Nothing in the cluster depends on this certificate.
 //!
-//! These clients are not asked for a certificate of their own, because a browser would ask its user to choose one.
+//! The node does not ask such clients for a client certificate, because a browser would ask its user to choose one.
 
 use crate::error::{Result, TrustError};
 use crate::node_key::{NodeKey, set_tls_usages};
@@ -39,11 +39,10 @@ pub struct WebCertificateFiles {
     pub key: PathBuf,
 }
 
-/// The certificate for clients, such as browsers, that do not ask for the cluster's internal server name. Either the operator supplies it
-/// in files, or the node generates it and signs it with the cluster key.
+/// The certificate for browsers, and for any other client that does not request the cluster's internal server name in the TLS handshake.
+/// Either the operator supplies the certificate in files, or the node generates it and signs it with the cluster key.
 ///
-/// If the operator has configured files, the generated certificate is served until the files are usable. So a mistake in the files never
-/// stops a node.
+/// A mistake in the operator's files never stops a node, because the node serves the generated certificate until the files are usable.
 pub struct WebCertificate {
     cluster: Arc<ClusterKey>,
     names: Vec<String>,

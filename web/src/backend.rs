@@ -1,6 +1,6 @@
 //! The interface through which the HTTP API and the dashboard reach their node.
 //!
-//! The node implements [`Backend`], so this crate does not depend on it. The trait gives no access to the tables. Instead,
+//! The node implements [`Backend`], so this crate does not depend on the node's crate. The trait gives no access to the tables. Instead,
 //! [`InProcessTransport`] makes ordinary gRPC calls without a network, so HTTP requests pass the same checks as all other clients.
 
 use crate::problem::Problem;
@@ -66,7 +66,7 @@ pub trait Backend: Send + Sync {
     /// Returns the node's time zone data.
     fn time_zones(&self) -> Arc<dyn Zones + Send + Sync>;
 
-    /// Returns the fingerprint of the cluster key, for new tokens.
+    /// Returns the fingerprint of the cluster key, which is needed to create new tokens.
     fn fingerprint(&self) -> Fingerprint;
 
     /// Returns the public URL of the dashboard; empty if none is configured.
@@ -79,7 +79,7 @@ pub trait Backend: Send + Sync {
 /// The purpose for which a person signs on with an identity provider.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SignOnGoal {
-    /// The person wants a dashboard session, and is sent to this page after signing on.
+    /// The person wants a dashboard session. The string names the page to open after the sign-on.
     Page(String),
     /// The person wants a one-time token for `schedcli login`.
     CommandLine,
@@ -125,7 +125,8 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     result.await.map_err(|_| Problem::new(FailureKind::Internal, "the work has no result"))
 }
 
-/// Passes gRPC calls to the node in this process, with the token, trace and connection details of an HTTP request.
+/// Passes gRPC calls to the node that runs in this process. Each call carries the token, trace and connection details of the original HTTP
+/// request.
 #[derive(Clone)]
 pub(crate) struct InProcessTransport {
     pub(crate) node: Arc<dyn Backend>,

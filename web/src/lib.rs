@@ -1,8 +1,8 @@
 //! The web side of a node: the HTTP API under `/v1`, and the dashboard under `/ui`.
 //!
-//! Both read input, make calls, and show the replies. They have no rules of their own and no access to the tables: they see the node only
-//! through the trait [`Backend`]. So they behave the same as the command line. Listening, TLS and the checking of tokens are left to the
-//! node.
+//! The API and the dashboard both parse a request, make calls to the node, and show the replies. They have no rules of their own and no
+//! access to the tables: they see the node only through the trait [`Backend`]. They therefore behave the same as the command line. The node
+//! itself accepts connections, handles TLS and checks tokens.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]

@@ -22,7 +22,7 @@ pub(crate) async fn explain_schedule(
     after: Timestamp,
     count: u32,
 ) -> Result<ScheduleExplanation, Problem> {
-    // The jitter is seeded with the task's name. For a nameless task only the cluster knows the seed, so its jitter is left out.
+    // Seed the jitter with the task's name. If the task has no name, leave out the jitter, because only the cluster knows the seed.
     spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {
         jitter.seed = hash::stable_hash(name.as_bytes());
         jitter

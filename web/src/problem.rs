@@ -37,7 +37,7 @@ pub(crate) struct ProblemDocument<'a> {
     code: String,
     /// What was wrong, and what would be accepted.
     detail: &'a str,
-    /// The part of the request that is wrong, named as in a task document.
+    /// The field of the request that is wrong. Field names are the same as in a task document.
     #[serde(skip_serializing_if = "str::is_empty")]
     field: &'a str,
     /// Milliseconds to wait before trying again.

@@ -52,8 +52,8 @@ impl AttemptRunner {
         Some(result)
     }
 
-    /// Runs an attempt with the given start time, which may be before the worker's last restart. An attempt that is resumed after a restart
-    /// gets no trace span, because the parent span is no longer known.
+    /// Runs or resumes an attempt. `started` is the time at which the attempt began, which may be before the worker's last restart. An
+    /// attempt that is resumed after a restart gets no trace span, because the parent span is no longer known.
     pub(crate) async fn run_with_start_time(
         &self,
         started: StartTime,
@@ -74,8 +74,8 @@ impl AttemptRunner {
         result
     }
 
-    /// Removes the container and the attempt file after the cluster has recorded the attempt's end. If that fails, the next start of the
-    /// worker tries again.
+    /// Removes the container and the attempt file after the cluster has recorded the attempt's end. If the removal fails, the worker tries
+    /// again when it next starts.
     pub(crate) async fn clean_up_attempt(&self, token: AttemptToken) {
         let record = self.outside.record(token);
         if let Some(record) = record.filter(|record| matches!(record.job.action, Action::Container(_)))
@@ -140,14 +140,15 @@ impl AttemptRunner {
                 }
             }
         }
-        // Do not mask an oversized result: it was only read in part, and masking could shrink it until it passes as complete.
+        // Do not mask secrets in an oversized result. Such a result was only partly read. Masking could shrink it below the size limit, and
+        // it would then be mistaken for a complete result.
         if outcome.result.len() <= RESULT_BYTES_MAX {
             outcome.result = output.redact(std::mem::take(&mut outcome.result));
         }
     }
 
-    /// Checks an action against the rules of the worker's owner and of the namespace. This happens at each start, because the rules may
-    /// have changed since the task was submitted.
+    /// Checks an action against the namespace's rules, and against the rules that the worker's owner has set. The check runs whenever an
+    /// attempt starts, because the rules may have changed since the task was submitted.
     fn check_action_allowed(&self, job: &Job) -> Result<(), String> {
         self.rules.check(&job.action)?;
         with_action_summary(&job.action, |activity| job.rules.check(&job.namespace, activity))

@@ -1,7 +1,7 @@
-//! The settings of the stand-alone worker. Like a node, it reads them from a file, the environment and flags.
+//! The settings of the stand-alone worker. Like a node, the worker reads its settings from a file, the environment and flags.
 //!
 //! Each source gives a [`WorkerSettings`], in which everything is optional. The sources are merged and checked once, into a
-//! [`WorkerConfig`], so a mistake shows before anything starts. Settings are not reloaded while the worker runs.
+//! [`WorkerConfig`], so mistakes are reported before anything starts. Settings are not reloaded while the worker runs.
 
 mod checks;
 mod common;
@@ -30,15 +30,15 @@ const LOG_DEFAULT: &str = "info";
 crate::define_settings! {
     /// Worker settings as read from one source: the file, the environment or the flags. A field is `None` if that source does not set it.
     ///
-    /// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A
-    /// flag wins over the environment, the environment over the file.
+    /// The file is TOML, and its keys are the field names in `snake_case`. Environment variables use the same names in capitals, with the
+    /// prefix `SCHED_`. A flag overrides the environment, and the environment overrides the file.
     pub struct WorkerSettings {
-        /// Folder for all data of this worker: its name, its journal, and files and output of runs. There is no default, so that the folder is
-        /// not lost by mistake.
+        /// Folder for all data of this worker: its name, its journal, and the files and output of runs. You must choose the folder
+        /// yourself, so that you do not lose it by mistake.
         #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
         pub data_dir: Option<PathBuf>,
 
-        /// Client addresses of any nodes of the cluster, `host:port`. Names are resolved for each connection.
+        /// Client addresses of one or more nodes, `host:port`. Host names are resolved again for each connection.
         #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
         pub join: Option<Vec<String>>,
 
@@ -47,9 +47,9 @@ crate::define_settings! {
         #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
         pub name: Option<String>,
 
-        /// File with this worker's access token. The token also identifies the cluster that it may be sent to. Read again for each
-        /// connection. Default: the token in `SCHED_TOKEN`, or on a node's machine the cluster key.
-        /// `schedcli token create NAME --role worker` creates a token.
+        /// File with this worker's access token, read again for each connection. The token is sent only to the cluster that issued it.
+        /// Default: the token in `SCHED_TOKEN`, or the cluster key if this machine runs a node. `schedcli token create NAME --role worker`
+        /// creates a token.
         #[arg(long, env = "SCHED_TOKEN_FILE", value_name = "FILE")]
         pub token_file: Option<PathBuf>,
 
@@ -71,7 +71,8 @@ crate::define_settings! {
             default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         pub dedicated: Option<bool>,
 
-        /// The cluster forgets this worker when it is gone, so that tasks with `--each-worker` do not wait for it. For workers that come and go.
+        /// Makes the cluster forget this worker once the worker is gone, so that tasks with `--each-worker` do not wait for it. Use this
+        /// for workers that come and go.
         #[arg(long, env = "SCHED_TEMPORARY", value_name = "BOOL", num_args = 0..=1, require_equals = true,
             default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         pub temporary: Option<bool>,

@@ -53,8 +53,8 @@ pub fn main(
     command: impl FnOnce() -> Command,
     run: impl FnOnce() -> Result<ExitCode, (u8, String)>,
 ) -> ExitCode {
-    // Act as a supervisor if the first argument asks for it. The worker executes its own binary this way to supervise the processes of
-    // runs.
+    // Act as a supervisor if the first argument is `SUPERVISOR_ARG`. The worker starts its own binary with that argument to supervise a
+    // run's processes.
     let first = std::env::args_os().nth(1);
     if first.is_some_and(|argument| argument == sched_supervisor::SUPERVISOR_ARG) {
         return sched_supervisor::main(std::env::args_os().skip(2));
@@ -133,7 +133,8 @@ pub fn init_logging(filter: &str, form: LogFormat) {
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer()
         .with_ansi(io::stderr().is_terminal())
-        // Do not report failed log writes, because the report would also go to stderr and panic.
+        // Do not report a failure to write the log to stderr. The report would go to stderr too, and failing to print it would cause a
+        // panic.
         .log_internal_errors(false)
         .with_writer(io::stderr);
     match form {

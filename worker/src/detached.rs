@@ -1,9 +1,9 @@
 //! Tracks the attempts that run outside this process: commands and containers. They keep running when the worker exits, and the next worker
 //! process that uses the same data folder adopts them.
 //!
-//! Each such attempt has an [`AttemptFile`] in the folder `outside`. The file is created before anything starts, and is kept until the
-//! cluster has recorded the attempt's end. A record in the file identifies the attempt, and contains no secrets. File names are random, so
-//! that a short command's file can be reused for the next command without being renamed.
+//! Each such attempt has an [`AttemptFile`] in the folder `outside`. The file is created before the command or container starts, and is
+//! kept until the cluster has recorded the attempt's end. A record in the file identifies the attempt, and contains no secrets. File names
+//! are random, so that a short command's file can be reused for the next command without being renamed.
 
 use crate::WorkerClock;
 use crate::results::ResultFolders;
@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 const FOLDER: &str = "outside";
 /// File with an id that changes at each boot. A different id shows that all earlier processes are gone.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Maximum number of attempt files that are kept open for reuse. Short commands use fewer files than this at any one time.
+/// Maximum number of attempt files that are kept open for reuse. This is enough for all short commands that run at the same time.
 const REUSABLE_FILES_MAX: usize = 128;
 
 /// The start time of an attempt, both as wall clock time and as time since boot.
@@ -68,7 +68,7 @@ pub(crate) struct AttemptRecord {
 struct Entry {
     path: PathBuf,
     file: Arc<AttemptFile>,
-    /// The record in the file. It is `None` for a command that the current worker process started.
+    /// The record stored in the attempt file. `None` if the current worker process started the command itself.
     record: Option<AttemptRecord>,
     /// Whether the file can be reused for another command.
     is_reusable: bool,
@@ -91,8 +91,8 @@ pub(crate) struct DetachedAttempts {
 }
 
 impl DetachedAttempts {
-    /// Opens a worker's folder of attempt files. Deletes any file that has no valid record. If a supervisor still uses such a file, the
-    /// deletion makes it end its attempt.
+    /// Opens a worker's folder of attempt files. Deletes any file that has no valid record. A supervisor that still uses such a file ends
+    /// its attempt when the file is deleted.
     ///
     /// # Errors
     /// Fails if the folder cannot be created or read.
@@ -138,8 +138,8 @@ impl DetachedAttempts {
         self.files.lock().used.get(&token)?.record.clone()
     }
 
-    /// Returns an attempt's record if the attempt can be adopted. After a reboot, only commands can be adopted, because only their attempt
-    /// files can still hold a result.
+    /// Returns an attempt's record if the attempt can be adopted. After a reboot, an attempt can be adopted only if it ran a command,
+    /// because only a command's attempt file can still hold a result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         let is_live = |record: &AttemptRecord| !record.is_over || matches!(record.job.action, Action::Command(_));
         self.record(token).filter(is_live)
@@ -200,8 +200,8 @@ impl DetachedAttempts {
         Ok(file)
     }
 
-    /// Allows a command's attempt file to be reused after the cluster has recorded the attempt's end. The supervisor must have finished
-    /// with the file, and the file must contain no output.
+    /// Marks a command's attempt file as reusable. The file is not reused until the cluster has recorded the attempt's end. Call this only
+    /// if the supervisor has finished with the file, and the file contains no output.
     pub(crate) fn allow_reuse(&self, token: AttemptToken) {
         if let Some(entry) = self.files.lock().used.get_mut(&token) {
             entry.is_reusable = true;

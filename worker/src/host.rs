@@ -43,7 +43,7 @@ pub(crate) struct LocalAttemptHost {
     nodes: watch::Receiver<Vec<String>>,
     leave: mpsc::Receiver<Duration>,
     status: watch::Sender<WorkerStatus>,
-    /// The running attempts. Each task returns its result, or `None` if the attempt was detached.
+    /// One async task per running attempt. Each async task returns the attempt's result, or `None` if the attempt was detached.
     runs: JoinSet<(AttemptToken, Option<RunResult>)>,
     stoppers: BTreeMap<AttemptToken, StopRequester>,
     started: u64,
@@ -62,7 +62,7 @@ impl LocalAttemptHost {
         leave: mpsc::Receiver<Duration>,
         status: watch::Sender<WorkerStatus>,
     ) -> Self {
-        // Report the initial addresses to the engine as an event, too.
+        // Treat the initial node addresses as a change, so that the engine gets an event for them too.
         nodes.mark_changed();
         Self {
             journal,

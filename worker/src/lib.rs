@@ -1,4 +1,5 @@
-//! The worker of a machine: takes attempts from the leader, runs them as processes, requests or mails, and reports how they ended.
+//! The worker. It receives attempts from the leader, carries them out, and reports how they ended. An attempt may start a process, make a
+//! request or send a mail.
 //!
 //! ```text
 //! leader  <->  driver (sched-client)  <->  engine (sched-engine): the protocol, and every decision
@@ -9,7 +10,8 @@
 //!
 //! [`Worker`] runs inside a node, or in the program `schedworker`, which is built from [`standalone`] and [`config`].
 //!
-//! Linux only: processes are watched through pidfds. This allows a process group to be signalled before the system can reuse its id.
+//! The worker runs only on Linux, because it watches processes through pidfds. With a pidfd, it can signal a process group before the
+//! system can reuse the group's id.
 #![forbid(unsafe_code)]
 // Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep running when its terminal is closed or the
 // disk is full.
@@ -91,8 +93,8 @@ pub struct WorkerOptions {
     pub node: Option<NodeId>,
     /// The worker's folder. It holds the journal, the working files of runs (`work`) and their output (`output`).
     pub dir: PathBuf,
-    /// Client addresses (`host:port`) to connect to. This is the leader's address if the leader is known. Otherwise it lists nodes that may
-    /// know the leader.
+    /// Client addresses (`host:port`) of the nodes to connect to. If the leader is known, the list holds the leader's address. If not, the
+    /// list holds the addresses of nodes that may know the leader.
     pub nodes: watch::Receiver<Vec<String>>,
     /// Source of the wall clock time and the time since boot.
     pub clock: WorkerClock,
@@ -121,9 +123,9 @@ pub struct WorkerOptions {
 pub struct TaskOptions {
     /// The restrictions that the worker's owner has set for tasks.
     pub rules: OwnerRules,
-    /// The daemon's data folder. The worker's folder is inside it.
+    /// The daemon's data folder, which contains the worker's folder.
     pub data_dir: PathBuf,
-    /// Whether the cluster belongs to the user of this process, and is on this machine only.
+    /// Whether the cluster runs only on this machine, and belongs to the same user as this process.
     pub is_local: bool,
 }
 
@@ -337,7 +339,7 @@ impl WorkerHandle {
 
     /// Begins to [`drain`](Self::drain) without waiting for the end.
     pub fn begin_drain(&self, timeout: Duration) {
-        // Ignore a full channel, because it already holds drain requests.
+        // Ignore the error if the channel is full, because a drain has then been requested already.
         let _ = self.leave.try_send(timeout);
     }
 

@@ -31,7 +31,7 @@ const COMMON_FLAGS: &[(&str, &str)] = &[
     ("file", "Settings file; see `schedworker config`"),
 ];
 
-/// A worker of sched: takes runs from a cluster, but stores none of its state and has no vote.
+/// A sched worker. It executes runs for a cluster, but does not store the cluster's state or vote in elections.
 #[derive(Parser)]
 #[command(name = NAME, version, about, arg_required_else_help = true, args_conflicts_with_subcommands = true, after_help = "Example:\n  \
     schedworker --data-dir /var/lib/schedworker --join node1:7400,node2:7400 --labels gpu=yes")]
@@ -63,7 +63,7 @@ impl SettingsArgs {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Stores these flags as settings of the worker's service, and starts or restarts it.
+    /// Stores these flags as the worker's settings, and starts or restarts its service.
     #[command(
         mut_args(short_help(COMMON_FLAGS)),
         after_help = "Example:\n  sudo schedworker setup --allow-users root,postgres\n\n\

@@ -1,4 +1,4 @@
-//! Runs blocking work for tasks on other threads, and limits the number of threads for each namespace.
+//! Moves the blocking work of runs to separate threads, and limits the number of threads for each namespace.
 //!
 //! Such work cannot be cancelled, so it can outlive its run. Without a limit, one namespace could take all threads of the process.
 

@@ -19,7 +19,7 @@ use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
 
-/// Name of the folder of all results, inside the worker's folder.
+/// Name of the folder that holds the results of all attempts. It is a subfolder of the worker's folder.
 const FOLDER: &str = "results";
 /// Name of the result file in an attempt's folder.
 pub(crate) const RESULT_FILE: &str = "result";
@@ -38,8 +38,8 @@ pub(crate) enum FileUser {
     Worker,
     /// Another user, given by user id and group id.
     Other(u32, u32),
-    /// The user that a container runs as, which can be any user. The files are open to all users, but other users can reach them only
-    /// through the container's mounts.
+    /// The user that a container runs as. Because this can be any user, the files' permissions allow access to everyone. However, users
+    /// other than the worker's own user can reach the files only through the container's mounts.
     Container,
 }
 
@@ -60,8 +60,8 @@ impl ResultFolders {
         let kept: BTreeSet<PathBuf> = used.iter().map(|token| dir.join(format_token(*token))).collect();
         let found = fs::read_dir(&dir)?.map(|found| Ok(found?.path()));
         for path in found.collect::<io::Result<BTreeSet<PathBuf>>>()?.difference(&kept) {
-            // Rename the folder before deleting it. The worker may receive the same attempt again, and need the folder's name while the
-            // deletion is still running.
+            // Rename the folder before deleting it. If the worker receives the same attempt again, it can then create a folder with the
+            // original name while the deletion is still running.
             let aside = dir.join(format!("old-{:016x}", rand::random::<u64>()));
             if fs::rename(path, &aside).is_ok() {
                 delete_in_background(aside);

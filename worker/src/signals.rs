@@ -16,9 +16,9 @@ pub struct Signals {
     hang_up: Signal,
     /// `USR1` and `USR2`, which this daemon ignores. Many other daemons use them as a request to reopen log files.
     others: [Signal; 2],
-    /// Whether `HUP` stops this process. This is true if the process was started from a terminal. Without a terminal, `HUP` comes from log
-    /// rotation or a reload, and is ignored. A closing terminal sends `HUP` several times, so `HUP` never counts as the second stop signal,
-    /// which forces an immediate exit.
+    /// Whether `HUP` stops this process. The field is true if the process was started from a terminal. Without a terminal, `HUP` comes from
+    /// log rotation or a reload, and is ignored. A second stop signal normally forces an immediate exit. `HUP` never has that effect,
+    /// because a closing terminal sends it several times.
     hang_up_stops: bool,
 }
 

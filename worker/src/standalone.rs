@@ -1,7 +1,8 @@
 //! The stand-alone worker, `schedworker`. It stores no cluster state, opens no port, and finds the leader through any node.
 //!
-//! It wraps the same worker that a node has, and adds what a node would provide: a locked data folder, a name and credentials. The folder
-//! remembers its cluster, so that its journal is never used with another cluster.
+//! `schedworker` runs the same code as a node's built-in worker, and adds the things that the built-in worker gets from its node: a locked
+//! data folder, a name and credentials. The data folder stores the cluster's id, so that the worker's journal is never used with another
+//! cluster.
 
 use crate::config::WorkerConfig;
 use crate::output::OutputLimits;
@@ -25,7 +26,7 @@ const LOCK_FILE: &str = "LOCK";
 const NAME_FILE: &str = "NAME";
 /// The file that stores the id of the cluster to which the data folder belongs.
 const CLUSTER_FILE: &str = "CLUSTER";
-/// A file that exists only in a node's data folder. A worker rejects a folder that contains it.
+/// A file that exists only in a node's data folder. A worker rejects any data folder that contains this file.
 const NODE_FILE: &str = "IDENTITY";
 /// Maximum size of the files `NAME` and `CLUSTER`.
 const FILE_BYTES_MAX: u64 = 1024;
@@ -121,7 +122,7 @@ impl Folder {
         Ok(Self { dir, name, _lock: lock })
     }
 
-    /// Returns the id of the cluster that the folder belongs to, or an empty string while it is unknown.
+    /// Returns the id of the cluster that the folder belongs to, or an empty string if the id is not known yet.
     fn cluster(&self) -> String {
         let known = read(&self.dir.join(CLUSTER_FILE));
         known.ok().flatten().unwrap_or_default()
@@ -190,7 +191,8 @@ fn credentials(token_file: Option<&Path>, key_file: Option<&Path>) -> Result<Cre
     Ok(credentials)
 }
 
-/// Waits until a leader sends the cluster's id, and stores it in the folder, unless the folder already has a cluster id.
+/// Waits until a leader sends the cluster's id, and then stores the id in the worker's data folder. If the folder already has a cluster id,
+/// that id is kept.
 async fn store_cluster_id(folder: Arc<Folder>, mut status: watch::Receiver<WorkerStatus>) {
     let named = status.wait_for(|status| status.engine.cluster.is_some()).await;
     if let Some(cluster) = named.ok().and_then(|status| status.engine.cluster.clone())
@@ -281,8 +283,9 @@ impl StandaloneWorker {
     }
 
     /// Asks the nodes for the cluster's id, and retries until a node replies. Returns `None` if the worker's access token lacks the right
-    /// to ask. Also returns `None` after one failed try if the data folder already stores a cluster id, because the worker may have runs to
-    /// adopt and must not wait. In both cases, the leader checks the id later.
+    /// to ask. If the data folder already stores a cluster id, this method tries only once and returns `None` on failure. Such a worker
+    /// must not wait, because it may have runs to adopt from before its restart. Whenever the result is `None`, the leader checks the id
+    /// later.
     async fn fetch_cluster_id(&self) -> Option<String> {
         let mut silent = false;
         loop {

@@ -25,8 +25,8 @@ pub(crate) async fn reason_runs_cannot_survive() -> Option<&'static str> {
     is_shutting_down().await.then_some("the machine shuts down")
 }
 
-/// Whether `this` is a container's main process, so that the container stops when it exits. A process without a visible parent counts too.
-/// It was started from outside its PID namespace, as happens in a pod whose containers share a PID namespace.
+/// Whether `this` is a container's main process, whose exit stops the container. A process without a visible parent also counts as a main
+/// process. Such a process was started from outside its PID namespace, as happens in a pod whose containers share a PID namespace.
 fn is_main_process(this: Pid, parent: Option<Pid>, init: &str) -> bool {
     this.is_init() || parent.is_none_or(|parent| parent.is_init() && CONTAINER_INITS.contains(&init))
 }

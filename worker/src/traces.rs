@@ -180,7 +180,7 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueIte
             }
             Err(error) => {
                 counts.dropped.fetch_add(count, Ordering::Relaxed);
-                // Log only the first failure in a row, because the collector may be down for a long time.
+                // If several exports fail in a row, log only the first failure, because the collector may be down for a long time.
                 if !is_failing {
                     tracing::warn!(%error, "the collector does not accept traces; they are dropped until it does");
                 }
@@ -194,7 +194,8 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueIte
     }
 }
 
-/// Adds queued items to the batch until it is full, contains a flush request, or `SPAN_BATCH_DELAY` has passed.
+/// Adds queued items to the batch. Stops when the batch is full, when the batch contains a flush request, or when `SPAN_BATCH_DELAY` has
+/// passed.
 async fn fill_batch(items: &mut Vec<ExportQueueItem>, queue: &mut mpsc::Receiver<ExportQueueItem>) {
     let until = Instant::now() + SPAN_BATCH_DELAY;
     while items.len() < BATCH_MAX && !items.iter().any(|item| matches!(item, ExportQueueItem::Flush(_))) {

@@ -1,4 +1,4 @@
-//! Keeps new files of this process private to its owner. Tasks get the umask that this process inherited.
+//! Sets the umask so that files that this process creates are accessible only to their owner. Tasks still get the original umask.
 
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -14,7 +14,8 @@ pub fn keep_files_private() {
     let _ = INHERITED_UMASK.set(inherited.as_raw_mode());
 }
 
-/// Returns the umask that this process inherited, which tasks should get. Returns `None` if this process has not changed its umask.
+/// Returns the umask to use for tasks: the original umask that this process inherited. Returns `None` if this process never changed its
+/// umask.
 pub(crate) fn task_umask() -> Option<u32> {
     INHERITED_UMASK.get().copied()
 }

@@ -68,7 +68,7 @@ pub(crate) struct CommandUsers {
 }
 
 impl CommandUsers {
-    /// Creates the user lookup for a worker with these work folders.
+    /// Creates the object that looks up which user a command runs as. `folders` holds the commands' working directories.
     pub(crate) fn new(folders: WorkFolders, allowed: AllowList, separates_namespaces: bool) -> Self {
         let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
         Self {
@@ -92,8 +92,8 @@ impl CommandUsers {
         }
     }
 
-    /// Whether [`process_context`](Self::process_context) will be fast for a command that sets neither a user nor a folder. If so, it only
-    /// reads a few cached inodes, which is cheaper than handing the call to another thread.
+    /// Whether [`process_context`](Self::process_context) will be fast for a command that sets neither a user nor a folder. In the fast
+    /// case, `process_context` only reads a few cached inodes, which is cheaper than handing the call to another thread.
     pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
         (!self.separates_namespaces || self.of_namespaces.has(namespace)) && self.folders.path(namespace).is_dir()
     }
@@ -187,14 +187,15 @@ impl CommandUsers {
                 "the task is to run as user {name:?}, for which the worker must run as root; it does not"
             ));
         };
-        // Fall back to `/`, because service accounts often have no home folder, or may not enter it.
+        // Fall back to `/`, because service accounts often have no home folder, or lack permission to enter it.
         let dirs = vec!["/".into(), context.home.clone().into()];
         Ok(ProcessContext { dirs, ..context })
     }
 }
 
-/// Rejects sensitive users unless `allowed` lists them by name; `any` is not enough. These users are root, the node's user, the namespaces'
-/// users, and ids without an account. The check looks at the resolved account, because a task could refer to root by id or by an alias.
+/// Rejects sensitive users unless `allowed` lists them by name; `any` is not enough. The sensitive users are root, the node's user, the
+/// namespaces' users, and ids without an account. The check looks at the resolved account, because a task could refer to root by id or by
+/// an alias.
 fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
     let is_root = user.credentials.uid == 0;
     if is_root && given != ROOT_ACCOUNT {

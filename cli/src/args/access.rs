@@ -85,7 +85,7 @@ pub(crate) struct CreateToken {
     /// Maximum number of calls per second [default: no limit]
     #[arg(long, value_name = "N", value_parser = parse_integer::<NonZeroU32>)]
     pub(crate) rate: Option<NonZeroU32>,
-    /// Print a token for direct use, for example in SCHED_TOKEN; for programs, which cannot log in
+    /// Print a token that a program can use without logging in, for example in SCHED_TOKEN
     #[arg(long)]
     pub(crate) program: bool,
 }
@@ -214,7 +214,7 @@ pub(crate) enum SecretVerb {
 pub(crate) struct SetSecret {
     /// The secret's name
     pub(crate) name: String,
-    /// Hosts to which http tasks may send the secret, or any [default: unchanged; any for a new secret]
+    /// Hosts to which http tasks may send the secret; "any" allows all hosts [default: unchanged; any for a new secret]
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     pub(crate) hosts: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Verbs that list tasks: as a table, and as documents.
+//! Arguments for the verbs that print tasks, either as a table or as documents.
 
 use super::Paging;
 use clap::{Args, ValueEnum};
@@ -53,7 +53,7 @@ pub(crate) struct Export {
     /// The tasks [default: all that have not ended]
     #[arg(value_name = "ID|NAME")]
     pub(crate) tasks: Vec<String>,
-    /// Print the JSON Schema of task files instead, for editors
+    /// Instead of tasks, print the JSON Schema that editors use for task files
     #[arg(long, conflicts_with = "tasks")]
     pub(crate) schema: bool,
 }

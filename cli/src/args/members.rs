@@ -49,7 +49,7 @@ pub(crate) enum ClusterVerb {
 pub(crate) struct Backup {
     /// The new file, or `-` for standard output
     pub(crate) file: PathBuf,
-    /// Encrypt the cluster key with the passphrase in this file. Otherwise, anyone who reads the backup gains admin access
+    /// Encrypt the cluster key with the passphrase in this file. Without encryption, anyone who reads the backup gains admin access
     #[arg(long, value_name = "FILE")]
     pub(crate) passphrase_file: Option<PathBuf>,
     /// Leave the cluster key out. After a restore, you must set all secrets again

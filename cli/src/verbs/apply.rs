@@ -32,8 +32,8 @@ const CONCURRENT_APPLIES_MAX: usize = 32;
 /// Maximum number of tasks to fetch again after they are enqueued, at one call per task. Only tasks with calendars or `needs` (dependencies
 /// on other tasks) are fetched.
 const CALENDAR_LOOKUPS_MAX: usize = 100;
-/// The node computes warnings for at most this many tasks of a file, because computing them is slow. The remaining tasks are enqueued
-/// without warnings.
+/// Maximum number of tasks per file for which the node is asked to compute warnings. Computing warnings is slow, so the remaining tasks are
+/// enqueued without warnings.
 const ADVISED_TASKS_MAX: usize = 1000;
 
 /// Options for applying a task file: dry run, pruning and waiting.
@@ -214,8 +214,8 @@ fn read_file(file: &Path) -> Result<(String, String), CliError> {
     Ok((name, text))
 }
 
-/// Turns every task of the file into a submission, upstream tasks first, and also returns each task's number in the file. One invalid task
-/// fails the whole file.
+/// Parses the tasks in a file. Returns one submission per task, with upstream tasks first, and the position of each task in the file. Fails
+/// if any task is invalid.
 fn parse_submissions(
     cluster: &CommandContext,
     file: &Path,
@@ -270,8 +270,8 @@ fn progress_bar(tasks: usize) -> ProgressBar {
     }
 }
 
-/// If a submission was rejected and a task with the same name may already exist, sends it again as an `Apply` call. A submission that was
-/// rejected as invalid is retried too, because it may describe an existing task whose start time has already passed.
+/// Sends a rejected submission again as an `Apply` call, if a task with the same name may already exist. A submission that was rejected as
+/// invalid is retried too, because it may describe an existing task whose start time has already passed.
 async fn apply_task_if_name_may_be_taken(
     cluster: &CommandContext,
     submission: &Submission,
@@ -315,7 +315,7 @@ async fn dry_run(
     Ok(applied)
 }
 
-/// Converts the reply to a dry run into a result row. Adds a note if the task would run at once.
+/// Builds a result row from a dry run's reply. Adds a note if the task would run at once.
 pub(super) fn dry_run_result(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedTaskView {
     let is_scheduled =
         reply.result() == v1::ApplyResult::Created || reply.changed.iter().any(|part| part == "schedule");

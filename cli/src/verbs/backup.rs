@@ -83,7 +83,7 @@ async fn stream_backup(
     Err(CliError::Failed("the backup ended early; try again".to_owned()))
 }
 
-/// A file that appears under its name only when it is complete. Only its owner can read it.
+/// A file that has a temporary name while it is being written, and gets its final name once it is complete. Only its owner can read it.
 struct AtomicFile {
     path: PathBuf,
     folder: PathBuf,

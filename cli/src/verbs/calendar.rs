@@ -56,7 +56,7 @@ async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), Cli
 
 async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let zones = SystemZones::open();
-    // Check `--open` before the file is read. It is parsed again below, in the file's own time zone.
+    // Check `--open` before the file is read. The flag is parsed again below, in the file's own time zone.
     let given = args.change.tz.as_deref().unwrap_or("UTC");
     find_zone(&zones, given)?;
     parse_open_times(&args.open, given, &zones)?;

@@ -20,8 +20,8 @@ use std::path::Path;
 /// Maximum width of a schedule description in the table. A longer description is repeated in full below the table.
 const SCHEDULE_CHARS_MAX: usize = 60;
 
-/// For each source system, a text that describes how all its jobs behave differently after the import. `tests/import/` checks that there
-/// are no further differences.
+/// Pairs of a source system and a description. The description lists the changes in behaviour that affect every job imported from that
+/// system. `tests/import/` checks that there are no further differences.
 const COMMON_DIFFERENCES: [(&str, &str); 2] = [
     (
         "crontab",
@@ -76,8 +76,8 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     let text = serde_json::to_string(&documents).map_err(CliError::usage)?;
     let changes = apply::ApplyOptions {
         dry_run: !args.apply,
-        // If a job exists but was skipped in this import, do not prune the task that an earlier import created for it. People often suspend
-        // a job in the old system once it runs in this scheduler.
+        // Some jobs still exist in the old system but are skipped by this import, such as suspended jobs. If an earlier import created a
+        // task for such a job, do not prune that task: people often suspend the old job after moving it to this scheduler.
         spared: without_task.map(|job| job.name.clone()).collect(),
         spared_prefixes: invalid
             .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
@@ -106,7 +106,8 @@ fn warn_of_differences(global: &GlobalOptions, jobs: &[Job]) {
     }
 }
 
-/// Returns advice on how to allow the users that the imported commands run as. By default, a new cluster allows no users.
+/// Imported commands may have to run as specific users, but a new cluster allows no users by default. Returns advice on how to allow these
+/// users.
 fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
     let documents = to_documents(jobs);
     let users: BTreeSet<&str> = documents.iter().filter_map(|task| task.text(name::ACTION_USER)).collect();

@@ -56,7 +56,8 @@ pub(super) async fn run_cluster_command(
 
 async fn upgrade(cluster: &CommandContext, timeout: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
-    // Retry, because the leader may not yet know which release a freshly restarted node runs. It asks the nodes only once a second.
+    // Retry, because the leader may not yet know which release a freshly restarted node runs. The leader polls the nodes only once a
+    // second.
     let reply = retry_while_not_ready("for the nodes", timeout, || client.call(v1::UpgradeRequest::default())).await?;
     let level = reply.level;
     cluster.print(&BTreeMap::from([("level", level)]), |_| {

@@ -115,7 +115,7 @@ struct ExpressionExplanation {
     schedule: String,
     /// The next run times in the scheduler that the expression was written for.
     there: Vec<Instant>,
-    /// The next run times in this scheduler, if the expression is imported.
+    /// The next run times that this scheduler would use after importing the expression.
     here: Vec<Instant>,
     differences: Vec<String>,
 }

@@ -129,8 +129,8 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
     outcome
 }
 
-/// Removes duplicate tasks, and sorts the rest so that each task comes after the upstream tasks in its `needs`. Otherwise, a repeated
-/// downstream run would use the old upstream run instead of the backfilled run.
+/// Removes duplicate tasks, and sorts the rest so that each task comes after the upstream tasks in its `needs`. If a downstream task were
+/// backfilled first, its new run would use the old upstream run instead of the backfilled upstream run.
 async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) -> Result<Vec<&'a str>, CliError> {
     if let [word] = words {
         return Ok(vec![word.as_str()]);
@@ -155,7 +155,7 @@ async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) ->
     })
 }
 
-/// Retries, cancels or resolves runs. If an argument names a task, this changes the task's newest run that is in a suitable state. The
+/// Retries, cancels or resolves runs. If an argument names a task, the change applies to the task's newest run in a suitable state. The
 /// first rejection determines the exit code.
 async fn change_runs(
     cluster: &CommandContext,

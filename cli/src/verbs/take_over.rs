@@ -10,8 +10,8 @@
 //!
 //! Each step is safe to repeat, so after an interruption the next take-over or undo continues from the record. Once a job has moved, it is
 //! never imported again, because its task is now the source of truth. If a take-over fails, it gives back the jobs that it has moved, as an
-//! undo does. But if moving a job from a user's crontab fails, only that job stays with cron. Otherwise any user could block the whole
-//! take-over.
+//! undo does. Jobs from a user's crontab are an exception: if such a job cannot be moved, it stays with cron and the take-over continues.
+//! Without this exception, any user could block the whole take-over.
 
 use super::{CommandContext, document_context, import, newest_runs, to_submission, warnings};
 use crate::args::Import;
@@ -40,8 +40,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tempfile::NamedTempFile;
 
-/// Label that marks the tasks that `import --take-over` creates. Its value is the host name. It replaces the usual import label, so that
-/// `--prune` does not dequeue these tasks.
+/// Label for the tasks that `import --take-over` creates. Its value is the host name. These tasks get this label instead of the usual
+/// import label, so that `--prune` does not dequeue them.
 const TAKE_OVER_LABEL: &str = "taken-over";
 const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
@@ -51,7 +51,8 @@ const BACKFILL_AGE_MS_MAX: i64 = 300_000;
 /// How long to wait for this machine's worker to connect, and how often to check for it.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(15);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for the trial run that checks whether a user can run commands, and how long the cluster keeps that run.
+/// A trial run checks whether a user can run commands. These two constants set the trial's timeout, and how long the cluster keeps the
+/// record of the trial.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 const TRIAL_KEEP_FOR: &str = "1m";
 
@@ -74,16 +75,16 @@ struct Handover {
     task: Document,
     /// All of the job's occurrences up to this time have already been started.
     handled_until: Timestamp,
-    /// The id of the job's task. It is `None` until the take-over is complete or an undo has looked up the task.
+    /// The id of the job's task. It is `None` at first, and is set when the take-over completes or when an undo looks up the task.
     id: Option<u64>,
 }
 
 impl Record {
-    /// Locks and reads the take-over record. The returned file holds the lock. Until it is dropped, any other take-over or undo on this
-    /// machine fails.
+    /// Locks and reads the take-over record. The returned file holds the lock. Until that file is dropped, any other take-over or undo on
+    /// this machine fails.
     fn open(cluster: String) -> Result<(Self, File), CliError> {
         let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
-        // Make the folder private, because any user who can open it could take its lock.
+        // Make the folder private. Otherwise any user could open and lock it, and thus block every take-over.
         let close = |()| std::fs::set_permissions(&folder, Permissions::from_mode(0o700));
         let lock = std::fs::create_dir_all(&folder).and_then(close).and_then(|()| File::open(&folder));
         let lock = lock.map_err(file_error(&folder))?;
@@ -411,10 +412,11 @@ async fn check_user(
     }
 }
 
-/// Runs a trial command as `user`. Returns the reason for its failure, or `None` if it succeeds.
+/// Runs a trial command as `user`. Returns the reason why the command failed, or `None` if it succeeded.
 ///
-/// A trial is needed because only the worker knows whether the machine's owner allows the user, and whether the account may run jobs. The
-/// command looks for a temporary file on this machine, to detect a worker that has the same host name but runs elsewhere.
+/// A trial is needed because only the worker knows whether the machine's owner allows the user, and whether the account may run jobs. This
+/// function creates a temporary file, and the command checks that the file exists. The trial therefore also fails if the worker runs on
+/// another machine with the same host name.
 async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String>) -> Result<Option<String>, CliError> {
     // Prefer `/run`, because the worker may have a private `/tmp`. Fall back to `/tmp`, because only root can write to `/run`.
     let marker = NamedTempFile::new_in("/run").or_else(|_| NamedTempFile::new_in("/tmp"));
@@ -473,8 +475,8 @@ async fn move_jobs(
     Ok(moved)
 }
 
-/// Moves a job to the cluster. If the move fails for a job from a user's crontab, this gives only that job back to cron, and the take-over
-/// continues.
+/// Moves a job to the cluster. If a job from a user's crontab cannot be moved, only that job goes back to cron, and the take-over continues
+/// with the other jobs.
 async fn try_to_move_job(
     cluster: &CommandContext,
     record: &mut Record,
@@ -530,8 +532,8 @@ async fn move_job(
     Ok(moved)
 }
 
-/// Returns the time from which a new task runs its occurrences by itself. Earlier occurrences need a backfill. This is normally the task's
-/// creation time. If an occurrence before the creation is already due or has a run, that occurrence's time is returned instead.
+/// Returns the time at which a new task's own schedule takes effect. Occurrences from then on need no backfill. Normally this is the task's
+/// creation time. If an earlier occurrence is already due or has a run, that occurrence's time is returned instead.
 async fn schedule_start(cluster: &CommandContext, task: &v1::Task) -> Result<Timestamp, CliError> {
     let next = next_run_time(task.next_run).map(|at| at.0.as_millis());
     let request = v1::ListRunsRequest {
@@ -619,8 +621,8 @@ async fn return_job(
     if let Some(task) = &task {
         let last = task.last_scheduled_at_unix_ms.unwrap_or_default();
         handled_until = handled_until.max(Timestamp::from_millis(last));
-        // Dequeuing cancels a run that is still waiting for a worker. Such a run never started, so its occurrence must not count as
-        // handled.
+        // Dequeuing the task may have cancelled a run that was still waiting for a worker. Such a run never started, so its occurrence must
+        // not count as handled.
         let runs = newest_runs(&cluster.client, &job.task_ref(), &[v1::RunState::Terminated], 1).await?;
         if let Some(run) = runs.first()
             && run.ended_at_unix_ms == task.ended_at_unix_ms

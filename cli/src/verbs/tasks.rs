@@ -88,8 +88,8 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
     cluster.print_one(&handle, view::format_task_handles)
 }
 
-/// Returns the tasks that the arguments name. With `--label`, returns the ids of the matching active tasks whose pause state equals
-/// `paused`.
+/// Returns the tasks that the arguments name. With `--label`, returns the ids of active tasks that have those labels: only the paused tasks
+/// if `paused` is true, and only the others if it is false.
 async fn select_tasks(cluster: &CommandContext, args: &TaskSelection, paused: bool) -> Result<Vec<String>, CliError> {
     if args.label.is_empty() {
         return Ok(args.tasks.clone());
@@ -201,7 +201,7 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
         TaskOrRun::Run(run) => Subject::Run(to_wire::run_id(*run)),
     };
     let lines = client.call(v1::ExplainRequest { subject: Some(subject) }).await?.lines;
-    // The reply has its times in UTC. Only the table format converts them to the task's time zone.
+    // The times in the reply are in UTC. Only the table format converts them to the task's time zone.
     let zone = match &named {
         _ if format != Format::Table => None,
         TaskOrRun::Task(task) => Some(task_time_zone(&client.task(task).await?)),
@@ -216,7 +216,8 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
     })
 }
 
-/// Shows the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
+/// Lists the outcome of each of a task's occurrences. The list combines the stored runs with the ledger lines, which cover the occurrences
+/// that got no run.
 pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> Result<(), CliError> {
     let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;

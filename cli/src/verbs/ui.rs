@@ -29,7 +29,7 @@ use tokio::net::TcpListener;
 
 /// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// How long to wait after accepting a connection has failed.
+/// How long the proxy waits before it tries again, if it fails to accept a connection.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Path prefix of the one-time login link.
 const LOGIN_LINK_PREFIX: &str = "/enter/";
@@ -73,8 +73,8 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
     let link = format!("http://127.0.0.1:{port}{LOGIN_LINK_PREFIX}{}", proxy.code);
     output::write(format!("{link}\n").as_bytes())?;
     output::print_hint("The link works once. Stop the dashboard with Ctrl-C.");
-    // The one-time login link appears on the browser's command line. Other users of this machine can read it there, and could use it before
-    // the browser does.
+    // Opening a browser puts the one-time login link on the browser's command line. Other users of this machine can read it there, and
+    // could use it before the browser does.
     let is_link_public = output::is_terminal() && !args.no_open && open_browser(&link);
     loop {
         let Ok((stream, peer)) = listener.accept().await else {

@@ -15,7 +15,7 @@ use sched_proto::show::decode_task_spec;
 use std::path::Path;
 use std::process::Command;
 
-/// Maximum number of attempts when someone else changes the task at the same time.
+/// Maximum number of times to try an update that conflicts with someone else's change to the task.
 const CONFLICT_RETRIES_MAX: usize = 5;
 
 pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> Result<(), CliError> {

@@ -1,7 +1,8 @@
 //! Tracks the worker's contact with the leader. The longer the leader is silent, the less the worker may do.
 //!
-//! Silence counts from the *send time* of the last acknowledged heartbeat, on a clock that keeps running while the machine is suspended.
-//! The leader starts counting the lease later than that. So the worker always gives up its runs before the leader reassigns them.
+//! The worker measures the silence from the *send time* of the last acknowledged heartbeat, on a clock that keeps running while the machine
+//! is suspended. The leader's timer for the lease starts after that send time, so the worker always gives up its runs before the leader
+//! reassigns them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,7 +22,7 @@ pub enum LeaderContactPhase {
     Late,
     /// After 8 s of silence, the worker closes any new stream that it has opened since the `Late` phase began.
     VeryLate,
-    /// After 10 s of silence, or if it has no session, the worker refuses the attempts that it has not started yet.
+    /// The leader has been silent for 10 s, or the worker has no session. The worker rejects the attempts that it has not started yet.
     GivenUp,
 }
 

@@ -23,9 +23,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of tracked attempts. A refused attempt is tracked until the leader records the refusal, so the table grows if the leader
-/// sends far more runs than it should. At this limit, messages about new attempts are ignored. The leader repeats them after the next
-/// `Welcome`.
+/// Maximum number of tracked attempts. A refused attempt is tracked until the leader records the refusal, so the number of tracked attempts
+/// grows if the leader sends far more runs than it should. At this limit, the worker ignores messages about new attempts. The leader
+/// resends those messages after the next `Welcome`.
 const ENTRIES_MAX: usize = 10 * SESSION_ATTEMPT_TOKENS_MAX;
 
 const NO_CONTACT_REASON: &str = "contact was lost before the start";
@@ -42,8 +42,8 @@ struct Entry {
 enum State {
     /// Not started.
     Coming { run: Box<pb::Run>, step: StartPrecondition },
-    /// The attempt is running. If it has a `lease`, the worker stops the attempt before the lease expires. `stopped` is the most urgent
-    /// stop that the expiring lease has caused so far.
+    /// The attempt is running. If it has a `lease`, the worker stops the attempt before the lease expires. `stopped` records the most
+    /// urgent stop request that the expiring lease has caused so far.
     Running { lease: Option<Duration>, stopped: StopUrgency },
     /// The attempt keeps running while the worker shuts down, so that the worker can adopt it after a restart.
     Detached,
@@ -87,19 +87,20 @@ pub(crate) struct HeldAttempts {
     draining: bool,
     /// Whether a journal write has failed. If so, no more attempts start, and reports are sent without being written to the journal first.
     journal_failed: bool,
-    /// Whether the leader has rejected the journal, so that these attempts no longer count as this worker's. Their results are then not
-    /// reported.
+    /// Whether the leader has rejected the worker's journal. After a rejection, the held attempts no longer belong to this worker, and the
+    /// worker does not report their results.
     disowned: bool,
-    /// Attempts about which the worker may have to send the leader a message. Which message is sent depends on the attempt's state at the
-    /// time of sending.
+    /// Attempts that may need a message to the leader. The worker chooses the message just before sending it, based on the attempt's
+    /// current state.
     pub(crate) untold: BTreeSet<AttemptToken>,
-    /// Commands that the host, the program that drives the engine, has not fetched yet.
+    /// Commands that the host has not fetched yet. The host is the program that drives this engine.
     pub(crate) orders: Vec<EngineCommand>,
 }
 
 impl HeldAttempts {
     /// Rebuilds the attempts from the journal when the worker starts. Attempts that had ended or were refused are reported again. Attempts
-    /// that were running continue if the worker adopts them. Otherwise they are reported as lost, because their outcome is unknown.
+    /// that were running continue if the worker adopts them. Running attempts that are not adopted are reported as lost, because their
+    /// outcome is unknown.
     pub(crate) fn recover(slots: u32, prefetch: u32, recovered: RecoveredState) -> Self {
         let mut held = Self {
             slots: slots as usize,
@@ -163,7 +164,7 @@ impl HeldAttempts {
         self.journal_failed
     }
 
-    /// Returns `true` unless this worker holds the attempt `token` for a run other than `id`.
+    /// Checks that the attempt `token` belongs to the run `id`. Also returns `true` if this worker does not know the attempt.
     pub(crate) fn token_matches_run(&self, id: RunId, token: AttemptToken) -> bool {
         let other = self.entries.get(&token).map(|entry| entry.id).filter(|held| *held != id);
         if let Some(held) = other {
@@ -181,7 +182,8 @@ impl HeldAttempts {
         self.entries.insert(token, Entry { id, state, told });
     }
 
-    /// Handles a `Run` message from the leader. The worker starts each attempt token at most once, even if the message is repeated.
+    /// Handles a `Run` message from the leader. The worker starts the attempt that `token` identifies at most once, even if the message is
+    /// repeated.
     pub(crate) fn on_run(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
         if self.entries.contains_key(&token) {
             // The attempt is already known. Reply again, because the first reply may have been lost.
@@ -250,8 +252,8 @@ impl HeldAttempts {
 
     /// Advances an attempt after its journal record has reached the disk.
     ///
-    /// If contact with the leader is not recent, the attempt is refused instead of started. The journal then has a `Refused` record after
-    /// the `Started` record.
+    /// If the worker has had no recent contact with the leader, the attempt is refused instead of started. The journal then has a `Refused`
+    /// record after the `Started` record.
     pub(crate) fn on_journal_record_written(&mut self, mark: AwaitedRecord, has_good_contact: bool) {
         let (AwaitedRecord::Started(token) | AwaitedRecord::Over(token)) = mark;
         let Some(entry) = self.entries.get_mut(&token) else {
@@ -278,8 +280,8 @@ impl HeldAttempts {
 
     /// Handles the leader's permission to start an attempt.
     ///
-    /// If contact with the leader is not recent, the permission may be stale, so the attempt does not start. The worker reports a refusal
-    /// instead, because the leader has already committed the permission.
+    /// If the worker has had no recent contact with the leader, the permission may be stale, so the attempt does not start. The worker must
+    /// then report that it refused the attempt, because the leader has already committed the permission.
     pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
         match self.state(token) {
             Some(State::Coming { step: StartPrecondition::Asking, .. }) if has_good_contact => self.start(token),
@@ -294,8 +296,9 @@ impl HeldAttempts {
         let Some(State::Coming { run, .. }) = self.state(token) else {
             return;
         };
-        // If another worker can reattach to the attempt, give it a lease even with at-most-once delivery. The lease makes this worker
-        // release the attempt before the other worker reattaches. Otherwise this worker would mistake the takeover for a cancellation.
+        // An at-most-once attempt normally has no lease, but it gets one if another worker can reattach to it. The lease makes this worker
+        // release the attempt before the other worker reattaches. Without the lease, this worker would mistake the takeover for a
+        // cancellation.
         let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_reattach).then(|| lease_from_wire(run));
         let running = self.begin_running(lease);
         if let Some(entry) = self.entries.get_mut(&token)
@@ -453,8 +456,8 @@ impl HeldAttempts {
     /// Handles a journal that can no longer be written. No more attempts start, and results and refusals are reported without a journal
     /// record.
     ///
-    /// Reporting without a journal record is safe. At worst, the worker restarts before the leader has recorded the report, and can then
-    /// tell the leader less about the attempt.
+    /// Reporting without a journal record is safe. In the worst case, the worker restarts before the leader has recorded a report. The
+    /// restarted worker then has less information about that attempt to give to the leader.
     pub(crate) fn on_journal_failed(&mut self) {
         self.journal_failed = true;
         for (token, entry) in &mut self.entries {
@@ -484,8 +487,8 @@ impl HeldAttempts {
         self.disowned = false;
     }
 
-    /// Returns the attempts to list in `Hello`. If there are too many, refused attempts are left out. That is safe, because the leader then
-    /// sends their `Run` messages again.
+    /// Returns the attempts to list in `Hello`. If there are too many, the list omits attempts that the worker has refused. Omitting them
+    /// is safe, because the leader then sends their `Run` messages again.
     pub(crate) fn attempts_for_hello(&self) -> Vec<pb::Attempt> {
         let is_refused = |entry: &Entry| matches!(entry.state, State::Over { report: Report::Refused(_), .. });
         let (refused, others): (Vec<_>, Vec<_>) = self.entries.iter().partition(|(_, entry)| is_refused(entry));

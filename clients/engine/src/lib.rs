@@ -70,8 +70,8 @@ pub struct JournalInfo {
     pub id: u128,
     /// The position of the journal's end on disk, or `None` for an in-memory journal.
     pub position: Option<JournalPosition>,
-    /// The nonces that the worker has stored on disk for its requests to open a session. The list has the last nonce that a leader
-    /// accepted, and all later nonces.
+    /// Nonces of the worker's requests to open a session, as stored on disk. The list holds the last nonce that a leader accepted, and all
+    /// later nonces.
     pub openings: Vec<u64>,
 }
 
@@ -80,7 +80,7 @@ pub struct JournalInfo {
 pub enum Event {
     /// Time has passed.
     Tick,
-    /// New addresses of nodes to connect to. Either one of these nodes is the leader, or they can redirect the worker to the leader.
+    /// New addresses of nodes to connect to. Each of these nodes is the leader or can redirect the worker to the leader.
     Nodes(Vec<String>),
     /// The connection that [`EngineCommand::Dial`] requested is established.
     Connected,
@@ -106,7 +106,7 @@ pub enum Event {
 /// An action that the engine asks its host program to perform. The host must execute the commands in order.
 #[derive(Debug)]
 pub enum EngineCommand {
-    /// Connect to this node, and then pass [`Event::Connected`] to the engine.
+    /// Connect to the node at the given address, and then pass [`Event::Connected`] to the engine.
     Dial(String),
     /// Open the stream to the leader, with this message as the first message.
     Hello(Box<pb::Hello>),
@@ -147,7 +147,7 @@ pub struct Status {
 /// State of the stream to the leader.
 #[derive(Debug)]
 enum LeaderStreamState {
-    /// There is no stream. The worker dials again at this time.
+    /// There is no stream. The value is the time at which the worker will dial again.
     Idle(Duration),
     Dialing {
         address: String,
@@ -189,8 +189,8 @@ pub struct Engine {
     identity: Identity,
     /// The time of the current event, since boot.
     now: Duration,
-    /// The worker's start time. The worker may have adopted attempts from before a restart. Their leases are measured from this time until
-    /// the worker first reaches the leader.
+    /// The worker's start time. Until the worker first reaches the leader, it uses this time to measure the leases of any attempts that it
+    /// adopted after a restart.
     started: Duration,
     stream: LeaderStreamState,
     nodes: LeaderCandidates,
@@ -200,7 +200,8 @@ pub struct Engine {
     renewing: Option<JournalRenewalStage>,
     held: HeldAttempts,
     contact: LeaderContact,
-    /// The contact phase at the last event, to detect a change.
+    /// The phase of the contact with the leader when the last event was handled. It is stored so that the engine notices when the phase
+    /// changes.
     phase: LeaderContactPhase,
     timers: Timers,
     /// A heartbeat is due.

@@ -65,8 +65,8 @@ pub enum AwaitedRecord {
 }
 
 impl Record {
-    /// Returns the value that the host passes to the engine once this record is on disk. Returns `None` if the engine does not wait for
-    /// this record, because losing it does no harm.
+    /// Returns the value that the host passes to the engine once this record is on disk. Returns `None` for a record that can be lost
+    /// without harm, because the engine does not wait for such a record.
     pub fn awaited_record(&self) -> Option<AwaitedRecord> {
         match self {
             Record::Started { token, .. } => Some(AwaitedRecord::Started(*token)),

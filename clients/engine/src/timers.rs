@@ -13,7 +13,8 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duratio
 /// Maximum delay before reconnecting while the session's lease is still valid. It is short, because a new leader is elected within seconds,
 /// and running attempts may be stopped if the worker reconnects too late.
 const BACKOFF_DURING_LEASE_MAX: Duration = Duration::from_millis(400);
-/// Time after which an unanswered request or report is repeated: the leader may have been unable to propose it.
+/// How long the worker waits for a reply before it resends a request or report. Resending is needed because the leader may have been unable
+/// to propose the corresponding command.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a worker that shuts down waits for the leader to record its last results.
 const FINAL_RESULTS_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -133,8 +134,8 @@ impl Engine {
         }
         tracing::info!(worker = self.identity.name, ?before, now = ?phase, "contact with the leader");
         let silent = self.stream.address().map(str::to_owned);
-        // The stream can stay open although the leader is cut off or frozen. If other nodes are known, try them early, before running
-        // attempts have to be stopped.
+        // The stream can stay open even if the leader is cut off or frozen. So if the worker knows other nodes, it disconnects early and
+        // tries those nodes, before it has to stop its running attempts.
         let is_useless =
             phase >= LeaderContactPhase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
         if phase > before && is_useless && self.is_stream_open() {

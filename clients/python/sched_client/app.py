@@ -49,8 +49,8 @@ class App:
         return register
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
-        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are validated before anything is sent. If a later error occurs,
-        some calls may already be enqueued.
+        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are validated before anything is sent. If an error occurs while
+        sending, some calls may already be enqueued.
         """
         calls, backend = list(calls), self._backend
         accepted = backend.enqueue_many(call.document for call in calls)

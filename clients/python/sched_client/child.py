@@ -2,10 +2,9 @@
 
 Jobs run in the main thread, and this module starts no other thread. So jobs may fork, handle signals, and use gevent.
 
-Messages are lines of JSON,
-``[KIND, ATTEMPT, VALUE]``. The parent sends ``start`` and ``stop``. The child sends ``ready``, ``output``, ``progress`` and ``ended``, and
-its supervisor adds ``exited`` or ``killed``.
-The child reads no messages while a plain job runs, so the parent stops such a job with a signal.
+Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start`` and ``stop``. The child sends ``ready``, ``output``,
+``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. The child reads no messages while a plain job runs, so the
+parent stops such a job with a signal.
 """
 
 import asyncio
@@ -41,7 +40,8 @@ STOP_SIGNAL = signal.SIGUSR2
 OUTPUT_BYTES_MAX = 16 * 1024
 #: Maximum size of a reason or message, in bytes. The whole traceback is still available in the attempt's output.
 TEXT_BYTES_MAX = 1000
-#: How long a job is postponed if this worker does not know it. During a deployment, a newer worker may know the job.
+#: How long to postpone a job that this worker's application does not define. During a deployment, a worker with newer code may be able to
+#: run the job.
 UNKNOWN_JOB_DELAY = "5s"
 
 
@@ -256,7 +256,7 @@ class Runner:
                     data = data[os.write(self._channel, data) :]
 
     def _send_output(self, text: str, size: int) -> None:
-        # Prefer `_plain`, the context of a synchronous job. If such a job starts threads, they do not inherit `CURRENT`.
+        # Prefer `_plain`, the context of a synchronous job, because threads started by such a job do not inherit `CURRENT`.
         if context := self._plain or CURRENT.get():
             self._send("output", context.attempt, [text, size])
 
@@ -278,12 +278,12 @@ class Runner:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
         signal.signal(STOP_SIGNAL, stop)
-        # Ignore these signals: systemd sends them to every process, but only the parent decides when jobs end. Use an empty handler,
-        # because programs that a job starts would inherit SIG_IGN.
+        # Ignore these signals: systemd sends them to every process, but only the parent decides when jobs end. Use an empty handler instead
+        # of SIG_IGN. With SIG_IGN, the programs that a job starts would ignore the signals too.
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda *_: None)
-        # Block SIGTERM during a fork, until the new process has restored the default handler. Otherwise the empty handler could swallow the
-        # signal, and `multiprocessing` would wait forever for the process to exit.
+        # Block SIGTERM during a fork, until the new process has restored the default handler. If SIGTERM were not blocked, the inherited
+        # empty handler could swallow the signal, and `multiprocessing` would wait forever for the process to exit.
         os.register_at_fork(
             before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]), after_in_parent=unblock, after_in_child=detach
         )

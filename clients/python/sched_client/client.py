@@ -153,7 +153,7 @@ class Client:
             if found.state in ENDED_STATES:
                 if is_run or not found.runs_created:
                     return found
-                # Now wait for the task's newest run, because that run can continue after the task was dequeued.
+                # The task has ended. Now wait for its newest run, because a run can continue after its task was dequeued.
                 is_run, path = True, f"/v1/runs/{found.id}:{found.runs_created}"
             elif time.monotonic() >= until:
                 name = found.run if is_run else found.id
@@ -216,8 +216,8 @@ def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
 
 
 def _check_batch(answer: Mapping[str, Any]) -> None:
-    """Raises an error for the first rejected task in a batch. If that error is temporary, the transport sends the whole batch again. This
-    never creates a task twice.
+    """Raises an error for the first rejected task in a batch. If that error is temporary, the transport sends the whole batch again.
+    Resending a batch never creates a task twice.
     """
     for result in answer["results"]:
         if "code" in result:

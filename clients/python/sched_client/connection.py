@@ -119,15 +119,15 @@ def _get_trust(address: str, timeout: float) -> bytes:
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     tls.set_alpn_protocols(["http/1.1"])
     with _dial(address, tls, timeout) as stream, http.client.HTTPResponse(stream) as response:
-        # This check exists only to give a better error message. The name is properly verified later, on the connection that sends the
-        # token.
+        # This check exists only to give a better error message. The server name in the certificate is properly verified later, on the
+        # connection that sends the token.
         if CLUSTER_NAME.encode() not in (stream.getpeercert(binary_form=True) or b""):
             raise Untrusted(
                 f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
                 "through instead of ending TLS"
             )
-        # The watchdog limits the total time. `timeout` applies only to each read, so a server could otherwise stall the client by sending
-        # single bytes.
+        # Limit the total time with a watchdog, because `timeout` applies only to each read. Without the watchdog, a server could stall the
+        # client by sending one byte at a time.
         watchdog = threading.Timer(2 * timeout, _interrupt, [stream])
         watchdog.start()
         try:

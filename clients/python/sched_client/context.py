@@ -28,8 +28,8 @@ class Snooze(Exception):
 class Stopped(KeyboardInterrupt):
     """Raised inside a synchronous job when the job must stop. An ``async`` job gets ``asyncio.CancelledError`` instead.
 
-    It derives from ``KeyboardInterrupt`` because libraries clean up when they see that exception. For example, psycopg 3 cancels its query
-    on the server.
+    This class derives from ``KeyboardInterrupt`` because libraries clean up when they see that exception. For example, psycopg 3 cancels
+    its query on the server.
     """
 
 

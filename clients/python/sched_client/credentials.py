@@ -14,19 +14,16 @@ from .keys import AccessToken, admin_token, parse_fingerprint
 
 T = TypeVar("T")
 
-#: Maximum size of a credentials file: far more than a key, a chain of certificates or a hundred contexts need.
+#: Maximum size of a credentials file. It leaves plenty of room for a key, a certificate chain or a hundred saved logins.
 FILE_CHARACTERS_MAX = 256 * 1024
 
 
 class Credentials:
     """Provides a client's token, from the first of these sources that exists.
 
-    1. ``token``, given by the program
-    2. the token in ``SCHED_TOKEN``
-    3. the token in the file ``SCHED_TOKEN_FILE``
-    4. the current context of ``schedcli login``
-    5. the cluster key in ``SCHED_DATA_DIR``, for the admin of a node
-    6. the user's own cluster key, for clusters on this machine
+    1. ``token``, given by the program 2. the token in ``SCHED_TOKEN`` 3. the token in the file ``SCHED_TOKEN_FILE`` 4. the current context
+    of ``schedcli login`` 5. the cluster key in ``SCHED_DATA_DIR``, for the admin of a node 6. the user's own cluster key, for clusters on
+    this machine
 
     If the first existing source does not work, the later sources are not tried, because they may grant different permissions.
     ``SCHED_TRUST`` replaces the fingerprint in the token.
@@ -150,8 +147,8 @@ def _read(path: Path, *, is_private: bool = True) -> str | None:
 
 
 def _access_problem(status: os.stat_result, user: int) -> str:
-    """Returns the problem with a private file's owner or mode, or an empty string if both are safe. A file that root owns may be
-    group-readable, because mounted secrets are set up that way.
+    """Checks the owner and mode of a private file. Returns an error message, or an empty string if both are safe. A file that root owns may
+    be group-readable, because mounted secrets are set up that way.
     """
     owner, mode = status.st_uid, stat.S_IMODE(status.st_mode) & 0o777
     if user != 0 and owner not in (0, user):

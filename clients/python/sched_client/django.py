@@ -1,8 +1,8 @@
-"""A backend for Django's Tasks framework. Its worker is ``python -m sched_client worker sched_client.django:app``.
+"""A backend for Django's Tasks framework. To start a worker for it, run ``python -m sched_client worker sched_client.django:app``.
 
-Each task is a job, named after its module and function. Django's ``TaskResult`` has more fields than a run. The fields that describe the
-call are stored in the job's arguments. The fields that describe the tries are stored in the job's result, which a failed try passes to the
-next try. So this backend needs no database table.
+Each Django task becomes a job, named after its module and function. Django's ``TaskResult`` has more fields than a run. The fields that
+describe the call are stored in the job's arguments. The fields that describe the tries are stored in the job's result, which a failed try
+passes to the next try. So this backend needs no database table.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _STATUSES = {
     "RUNNING": TaskResultStatus.RUNNING,
     "FINISHED": TaskResultStatus.SUCCESSFUL,
 }
-#: Periodic tasks as they were declared, by backend and path.
+#: The declared periodic tasks, keyed by the backend's alias and the task's module path.
 _periodic: dict[tuple[str, str], Task] = {}
 #: Django creates a backend for each thread. Caching the client lets these backends share their connections.
 _shared_client = functools.cache(Client)
@@ -73,7 +73,7 @@ class Task(DjangoTask):
 
 
 class Result(DjangoResult):
-    """Django's result. Its ``return_value`` can raise :class:`ResultNotStored`."""
+    """Django's task result, except that reading ``return_value`` can raise :class:`ResultNotStored`."""
 
     __slots__ = ()
 
@@ -83,9 +83,8 @@ class Result(DjangoResult):
 
 
 class Backend(BaseTaskBackend):
-    """The
-    ``OPTIONS`` setting must contain ``APP``, which is the application's name. It may also contain ``ENDPOINTS``, ``TOKEN``, ``NAMESPACE``
-    and ``DEADLINE``.
+    """The ``OPTIONS`` setting must contain ``APP``, which is the application's name. It may also contain ``ENDPOINTS``, ``TOKEN``,
+    ``NAMESPACE`` and ``DEADLINE``.
     """
 
     task_class = Task
@@ -238,10 +237,13 @@ class _TaskApp(App):
 
 
 def app(alias: str = "default") -> App:
-    """Sets Django up, imports the module ``tasks`` of each installed application, and returns the jobs of a backend."""
+    """Sets up Django and imports the ``tasks`` module of each installed application. Returns the ``App`` that holds the jobs of the task
+    backend named ``alias``.
+    """
     django.setup()
     autodiscover_modules("tasks")
-    # Create the caches now. Django keeps them in a context variable, which jobs inherit; otherwise each job would connect again.
+    # Create the caches now, so that each job does not have to connect to them again. Django keeps the caches in a context variable, which
+    # jobs inherit.
     caches.all()
     backend = task_backends[alias]
     if not isinstance(backend, Backend):

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, TypeAd
 
 from .errors import ResultNotStored, WrongArguments
 
-#: A string such as ``"90s"``, a ``timedelta``, or seconds.
+#: A duration: a ``timedelta``, a number of seconds, or a string such as ``"90s"``.
 Duration = str | timedelta | float
 
 #: Maximum nesting of a value. Nodes reject a whole request that is nested 128 levels deep.
@@ -27,7 +27,8 @@ RESULT_BYTES_MAX = 16 * 1024
 #: A result that cannot be stored is replaced by the placeholder ``{"$unstored": REASON}``.
 UNSTORED = "$unstored"
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
-#: By default, Pydantic treats bytes as UTF-8 text, and turns NaN into null.
+#: Pydantic settings that preserve bytes and NaN. With its default settings, Pydantic would treat bytes as UTF-8 text, and turn NaN into
+#: null.
 _CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants")
 
 

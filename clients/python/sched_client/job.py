@@ -35,8 +35,8 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
 D = TypeVar("D", covariant=True)
 
-#: Number of threads that send requests for coroutines. They form a separate pool, so that a cluster outage does not use up asyncio's own
-#: threads.
+#: Number of threads that send requests on behalf of coroutines. They form a separate pool, so that a cluster outage does not use up
+#: asyncio's own threads.
 ASYNC_REQUESTS_MAX = 32
 #: Initial and maximum poll interval of ``aresult``. That method polls, because a long wait would occupy one of the ``ASYNC_REQUESTS_MAX``
 #: request threads.
@@ -173,8 +173,8 @@ class Job(Generic[P, R, D]):
         return await offload(self.prepare(*args, **kwargs).enqueue)
 
     def handle(self, id: int) -> Handle[R]:
-        """Returns the handle for an earlier call to this job. If
-        ``id`` does not belong to such a call, the handle's methods raise :class:`NotFound`.
+        """Returns the handle for an earlier call to this job. If ``id`` does not belong to such a call, the handle's methods raise
+        :class:`NotFound`.
         """
         return Handle(id, self, self.app._backend, _needs_check=True)
 
@@ -199,7 +199,7 @@ class Job(Generic[P, R, D]):
 
 @dataclass(frozen=True)
 class Call(Generic[R]):
-    """A job with its arguments and options, as a task document."""
+    """One call of a job. ``document`` is the task document that holds the call's arguments and options."""
 
     job: Job[..., R, Any] = field(compare=False)
     document: Mapping[str, Any]
@@ -265,7 +265,7 @@ class Handle(Generic[R]):
         await offload(self.cancel)
 
     def _check_job(self) -> None:
-        """Raises ``NotFound`` if the task belongs to another job. This keeps a user-supplied id from reading or cancelling
+        """Raises ``NotFound`` if the task belongs to another job. Without this check, a user who supplies a task id could read or cancel
         unrelated tasks.
         """
         if not self._needs_check:

@@ -78,8 +78,8 @@ class Leftovers:
         except OSError as error:
             return f"it cannot use its files: {error}"
         if job not in self._seen_jobs:
-            # Memory growth during a job's first call does not count as a leak. That call may load modules or a model, which a replacement
-            # process would load too.
+            # Memory growth during a job's first call does not count as a leak. That call may load modules or a model. Replacing the process
+            # would not help, because the new process would load them too.
             self._seen_jobs.add(job)
             self._normal_bytes += max(0, self._last_bytes - before)
         if self._last_bytes > self._normal_bytes + max(self._normal_bytes, LEAK_BYTES_MIN):

@@ -28,13 +28,14 @@ from .supervisor import DEADLINE, now
 
 log = logging.getLogger("sched_client.worker")
 
-#: Time in which a stopped job, or a process without jobs, can clean up before it is killed.
+#: How long a stopped job or an idle process may take to clean up before it is killed.
 KILL_DELAY = 3.0
-#: A worker starts attempts only if it sent its last successful poll within this many seconds.
+#: The worker stops starting attempts if it sent its last successful poll more than this many seconds ago.
 CONTACT_AGE_MAX = 4.0
 #: Maximum number of remembered suspects. A suspect is a run that may have crashed or blocked a shared process. It runs alone next time.
 SUSPECTS_MAX = 1000
-#: If a job in a shared process takes longer than this to stop, another job may be blocking their event loop.
+#: Time within which a job in a shared process is expected to stop. If stopping takes longer, another job may be blocking the process's
+#: event loop.
 PROMPT_STOP_MAX = 0.5
 #: If replacing a process takes longer than this, the worker stops offering that process's slots, so that other workers get the jobs.
 VACANCY_MAX = 5.0
@@ -246,7 +247,7 @@ class Pool:
             child.retire()
 
     async def keep_child(self, place: int) -> None:
-        """Runs a process, and replaces it when it ends. Raises if the application cannot be imported at the worker's start."""
+        """Keeps one child process running, by starting a new one after each exit. Raises if the first import of the application fails."""
         pause = 0.0
         while not self._is_closing:
             self._vacant_since.setdefault(place, now())
@@ -305,12 +306,12 @@ class Pool:
             self._handle_return(child, attempt, *value)
 
     def _handle_return(self, child: Child, attempt: Attempt, report: dict[str, Any], damage: str, has_threads: bool) -> None:
-        """Handles the message that a job's function has returned or raised. If ``damage`` is not empty, it says why the job's process must
-        be replaced.
+        """Handles the end of a job's function, whether it returned or raised an exception. If ``damage`` is not empty, it says why the
+        job's process must be replaced.
         """
         attempt.has_returned, child.has_threads = True, has_threads
-        # If the worker has stopped the job, report the worker's verdict instead of the job's own outcome. The exception is a job that
-        # finished despite the verdict "stopped", because it need not run again.
+        # If the worker has stopped the job, report the worker's verdict instead of the job's own outcome. But if the verdict is "stopped"
+        # and the job finished anyway, report "finished", so that the job does not run again.
         if attempt.verdict and (attempt.verdict["outcome"], report["outcome"]) != ("stopped", "finished"):
             report = attempt.verdict
         if damage:
@@ -329,8 +330,8 @@ class Pool:
         self.start_waiting()
 
     def _end_orphans(self, child: Child, cause: str) -> None:
-        """Reports the attempts that were running in a process that has died. If several jobs could have caused the crash, it does not count
-        as a try for any of them, and each job gets a process to itself next time.
+        """Reports the attempts that were running in a process that has died. If several jobs could have caused the crash, none of them uses
+        up a try, and each of them runs in its own process next time.
         """
         orphans = list(child.attempts.values())
         if child.is_killed:

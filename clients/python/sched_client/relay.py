@@ -19,8 +19,8 @@ FLUSH_TIMEOUT = 2.0
 
 
 class Relay:
-    """Relays output to a log. The given file descriptors must all write to that log. They are redirected into a pipe, and the pipe's data
-    is copied to the log.
+    """Relays output to a log. All of ``descriptors`` must initially point to that log. The relay redirects them into a pipe, and copies the
+    data from the pipe to the log.
     """
 
     def __init__(self, *descriptors: int) -> None:
@@ -76,7 +76,7 @@ class Relay:
 @contextmanager
 def relayed_output() -> Iterator[None]:
     """Relays standard output and standard error. If both go to the same log, they share one pipe, so that their lines stay in order."""
-    # Open /dev/null for each closed standard descriptor. Otherwise the next socket would get that number.
+    # Open /dev/null for each closed standard descriptor, so that no socket gets that descriptor's number later.
     while (spare := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(spare)

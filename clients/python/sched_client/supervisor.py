@@ -1,10 +1,10 @@
 """The supervisor, which is the parent of a process that runs jobs. When the job process ends, the supervisor kills all descendants of that
 process, and only then exits.
 
-The worker writes deadlines into a pipe. The supervisor also kills the process when the latest deadline passes or the pipe closes. So no job
+The worker writes deadlines into a pipe. The supervisor kills the job process when the latest deadline passes or the pipe closes. So no job
 outlives its lease or its worker, even if the worker is frozen and the job holds the interpreter lock.
 
-The supervisor runs as a script and imports nothing from this package, which keeps it small.
+To stay small, the supervisor runs as a script and imports nothing from this package.
 """
 
 import math
@@ -20,7 +20,7 @@ DEADLINE = struct.Struct("d")
 #: Maximum time to wait for killed processes to exit. A process that hangs in the kernel, or belongs to another user, must not occupy a
 #: worker slot for ever.
 REAP_TIMEOUT = 10.0
-#: A clock that keeps counting while this machine is suspended, because leases run out then too.
+#: A clock that keeps counting while this machine is suspended. Such a clock is needed because leases also expire during a suspension.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -46,8 +46,8 @@ def main(deadlines: int, channel: int, command: list[str]) -> None:
 
 
 def _adopt_orphans() -> None:
-    """Makes this process a subreaper, so that it adopts orphaned descendants and can kill them. This needs Linux and ctypes. Otherwise the
-    supervisor can kill only the child's process group.
+    """Makes this process a subreaper, so that it adopts orphaned descendants and can kill them. Becoming a subreaper requires Linux and
+    ctypes. Without them, the supervisor can kill only the child's process group.
     """
     with suppress(ImportError, AttributeError):
         import ctypes

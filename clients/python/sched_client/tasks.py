@@ -25,8 +25,7 @@ class Task:
     """A task document, as an object. ``id`` is set by :meth:`Client.enqueue <sched_client.Client.enqueue>`.
 
     ``action`` and ``policy`` have the same form as in a task document (docs/reference/tasks.md): ``{"queue": "images", "payload": {...}}``,
-    ``{"tries": 3}``. ``name``
-    is unique in the namespace.
+    ``{"tries": 3}``. ``name`` is unique in the namespace.
     """
 
     def __init__(
@@ -87,7 +86,8 @@ class OneShotTask(Task):
 
 
 class PeriodicTask(Task):
-    """Runs by a recurrence rule, with the same arguments as ``dateutil.rrule.rrule``: ``PeriodicTask(rrule.DAILY, byhour=9, action=…)``.
+    """A task that repeats according to a recurrence rule. It takes the same arguments as ``dateutil.rrule.rrule``:
+    ``PeriodicTask(rrule.DAILY, byhour=9, action=…)``.
 
     ``dtstart`` defaults to the time at which the cluster accepts the task. Times are in UTC unless ``tz`` names a zone.
     """
@@ -138,7 +138,9 @@ def _mail(fromAddr: str | None, toAddr: str | Sequence[str], subject: str, text:
 
 
 class SendMailTask(OneShotTask):
-    """Sends a mail, at ``start`` or at once, through the relay that the nodes are set up with."""
+    """Sends a mail through the mail relay that is configured on the nodes. The mail is sent at ``start``, or at once if ``start`` is
+    omitted.
+    """
 
     def __init__(
         self,
@@ -165,7 +167,7 @@ class AlarmTask(SendMailTask):
 
 
 class HTTPTask(OneShotTask):
-    """Sends an HTTP request, at ``start`` or at once.
+    """Sends an HTTP request at the time ``start``, or immediately if ``start`` is not given.
 
     Values of ``headers`` are strings, or secrets: ``{"secret": NAME, "prefix": "Bearer "}``.
     """

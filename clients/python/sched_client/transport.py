@@ -26,8 +26,8 @@ from .errors import Overloaded, Refused, SchedError, Unauthenticated, Unreachabl
 
 PORT_DEFAULT = 7400
 ENDPOINT_DEFAULT = f"127.0.0.1:{PORT_DEFAULT}"
-#: Timeout for one node, in seconds, and the assumed upload speed. A large request gets as much extra time as its upload takes at that
-#: speed.
+#: Timeout for a request to one node, in seconds, and the assumed upload speed. The timeout is extended by the time needed to upload the
+#: request at that speed.
 NODE_TIMEOUT, BYTES_PER_SECOND = 2.0, 50_000
 #: Initial and maximum pause before a retry, after a request has failed on all nodes.
 PAUSE_MIN, PAUSE_MAX = 0.05, 0.5
@@ -39,14 +39,14 @@ IDLE_MAX = 32
 #: Lifetime of an idempotency key. Nodes accept up to ten minutes. Using half of that tolerates a client clock that is either ahead or
 #: behind.
 KEY_LIFETIME_MS = 5 * 60 * 1000
-#: The retry budget is a token bucket. These are its capacity, the tokens added per second, and the tokens added per successful request.
-#: Trying all nodes once more costs one token.
+#: Parameters of the token bucket that limits retries: its capacity, the tokens added per second, and the tokens added per successful
+#: request. Each round of retries over all nodes costs one token.
 TOKENS_MAX, TOKENS_PER_SECOND, TOKENS_PER_ANSWER = 32.0, 4.0, 2.0
-#: The circuit breaker lets requests through again this long after a failed probe. It cannot rely on the next probe, because the host may
-#: freeze the probing thread.
+#: How long the circuit breaker blocks requests after a failed probe. Without this limit, requests would stay blocked if the hosting
+#: platform froze the thread that sends the probes.
 BREAKER_SECONDS = 10.0
-#: The request that probes whether the cluster is available, and the longest pause before each probe. The request is cheap, and succeeds
-#: only if there is a quorum.
+#: ``PROBE_PATH`` is requested to find out whether the cluster is available. The request is cheap, and succeeds only if there is a quorum.
+#: ``PROBE_PAUSE_MAX`` is the longest pause before each probe.
 PROBE_PATH, PROBE_PAUSE_MAX = "/v1/tasks?limit=1", 1.0
 #: The client stops probing the nodes once the application has made no request for this long.
 PROBING_SECONDS = 300.0
@@ -172,8 +172,8 @@ class Transport:
             connection = self._take_connection(address, min(timeout, 2 * NODE_TIMEOUT))
             response, content = connection.exchange(method, path, body, key, timeout)
         except (OSError, http.client.HTTPException, Untrusted) as error:
-            # Drop the node's idle connections only if it has responded to no other request meanwhile. Otherwise only this connection is
-            # bad, and new TLS handshakes are expensive.
+            # Drop the node's idle connections only if the node has sent no response since this request began. If the node has responded,
+            # only this one connection is bad, and keeping the others saves expensive TLS handshakes.
             if self._answered_at[address] < sent_at:
                 self._avoid_until[address] = time.monotonic() + AVOID_SECONDS
                 self._idle[address].clear()
@@ -205,7 +205,8 @@ class Transport:
 
     def _take_connection(self, address: str, timeout: float) -> Connection:
         if self._process != os.getpid():
-            # Reset the circuit breaker after a fork, because the new process lacks the probe thread that would close it.
+            # Reset the circuit breaker after a fork. Normally the probe thread resets it, but that thread does not exist in the new
+            # process.
             self._broken_until = -math.inf
             self.drop_connections()
         while True:

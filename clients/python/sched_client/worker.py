@@ -28,15 +28,16 @@ from .transport import PAUSE_MIN
 
 #: Interval between checks of the attempts' limits, in seconds.
 TICK = 0.1
-#: Poll timeouts for an idle and a busy worker. A node holds a poll open for 2 s, or for 1 s if the worker has attempts. After a timeout,
-#: the attempts' lease still leaves time to try two more nodes.
+#: Poll timeouts for an idle and a busy worker. A node holds a poll open for 2 s, or for 1 s if the worker has attempts. If a poll times
+#: out, the worker can still try two more nodes before the lease of its attempts expires.
 POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
 #: Maximum pause before the next poll after all nodes have failed. It is a fifth of the time that a new leader gives workers to reconnect.
 POLL_PAUSE_MAX = 2.0
-#: How long the worker delays the next poll after it has started jobs, so that short jobs can end and their results can share that request.
+#: After starting jobs, the worker waits this long before its next poll. Short jobs can end in the meantime, so that the poll carries their
+#: results.
 LINGER = 0.002
 #: By default, the worker prefetches as many jobs as it completed in the last `PREFETCH_WINDOW` seconds. That number is rounded down to a
-#: value in `PREFETCH_STEPS`, because the cluster must commit each change.
+#: value in `PREFETCH_STEPS`, because the cluster must commit each change to the prefetch count.
 PREFETCH_WINDOW, PREFETCH_STEPS = 0.25, (0, 16, 64, 256)
 #: Maximum size of results and output in one request. It is well below the nodes' limit of 4 MiB, and small enough to arrive in time over a
 #: slow link.
@@ -46,8 +47,8 @@ DELIVERY_TIMEOUT = 10.0
 #: How long the worker must be without contact before it logs a warning, and the interval between further warnings. A leader election is too
 #: short to cause a warning.
 WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
-#: How often the worker sends its periodic jobs to the cluster.
-#: ``PERIODIC_RETRY`` applies until the cluster has applied them, and ``PERIODIC_INTERVAL`` afterwards.
+#: How often the worker sends its periodic jobs to the cluster. The worker uses the interval
+#: ``PERIODIC_RETRY`` until the cluster has applied the jobs, and ``PERIODIC_INTERVAL`` after that.
 PERIODIC_INTERVAL, PERIODIC_RETRY = 60.0, 2.0
 
 
@@ -142,7 +143,8 @@ class Worker:
                 if isinstance(error, Untrusted) and not self._connected.is_set():
                     strangers.add(address)
                 if _is_lasting(error):
-                    # Try the other nodes before giving up, because this node may lag behind and not know the token yet.
+                    # Try the other nodes before giving up, because the node at `address` may lag behind and not know the worker's token
+                    # yet.
                     refusers.add(address)
                     transport.prefer_next(address)
                 is_refused = 2 * len(refusers) > len(transport.addresses)
@@ -205,7 +207,8 @@ class Worker:
         for start in answer["start"]:
             pool.add(start)
         for id in answer["stop"]:
-            # The pool may not know this attempt. Add it first, so that `pool.stop` reports an unknown attempt as refused.
+            # The cluster may ask to stop an attempt that the pool has never seen. Add the attempt first, so that `pool.stop` can report it
+            # as refused.
             pool.add({"attempt": id})
             pool.stop(pool.held[id], "the cluster has asked for its end")
         for id in answer["recorded"]:
@@ -226,8 +229,8 @@ class Worker:
                     log.info("periodic jobs: %s", {key: names for key, names in answer.items() if names})
                 previous, pause = answer, PERIODIC_RETRY if answer["waiting_for"] else PERIODIC_INTERVAL
             except SchedError as error:
-                # Ignore a missing permission if there are no periodic jobs to register, so that a token with the role `worker` is enough
-                # for such an application.
+                # Ignore a permission error if the application has no periodic jobs to register. Such an application then needs only a token
+                # with the role `worker`.
                 if isinstance(error, Denied) and not app["periodic"]:
                     return
                 if isinstance(error, (Denied, Invalid)) and previous is None:
@@ -305,7 +308,9 @@ async def _first_of(*futures: asyncio.Future[Any]) -> None:
 
 
 def _in_thread(request: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Makes a request in a daemon thread. It uses no thread pool, because an abandoned request in a pool would delay the process's exit."""
+    """Makes a request in a daemon thread. This function avoids a thread pool, because an abandoned request in a pool would delay the
+    process's exit.
+    """
     future = Future[Any]()
     future.set_running_or_notify_cancel()
 

@@ -74,8 +74,9 @@ impl Client {
             async move {
                 let reply = reply.await?;
                 *last.lock() = Some(reply.get_ref().clone());
-                // If any item has a retryable failure, treat the whole call as failed, so that the batch goes to the next node. This is
-                // safe, because the request keys stay the same, so accepted items just get their earlier reply again.
+                // If any item has a retryable failure, treat the whole call as failed, so that the batch goes to the next node. Resending
+                // the batch is safe, because the request keys stay the same: an item that was already accepted just gets its earlier reply
+                // again.
                 match reply.get_ref().results.iter().find_map(retryable_failure) {
                     Some(failure) => Err(convert::status_from_failure(failure)),
                     None => Ok(reply),

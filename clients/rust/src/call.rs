@@ -23,13 +23,14 @@ use tonic::{Code, Response, Status};
 /// Timeouts and retry delays of a [`Client`](crate::Client).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Total time limit for a call, including all its attempts. The default is longer than a leader election takes. In the last tenth of
-    /// this time, a new attempt starts only if a whole [`attempt_timeout`](Self::attempt_timeout) is still left.
+    /// Total time limit for a call, including all its attempts. The default is longer than a leader election takes. Once 90 % of the time
+    /// limit has passed, a new attempt starts only if a whole [`attempt_timeout`](Self::attempt_timeout) is still left.
     pub deadline: Duration,
     /// How long to wait for one node's reply before trying the next node. A frozen node whose kernel still accepts connections delays a
     /// call by this long.
     pub attempt_timeout: Duration,
-    /// Pause after all nodes were asked without success; doubles up to [`backoff_max`](Self::backoff_max), and is jittered.
+    /// Initial pause after the client has tried all nodes without success. The pause doubles after each round, up to
+    /// [`backoff_max`](Self::backoff_max), and has random jitter.
     pub backoff: Duration,
     /// Upper limit of the pause between two rounds of attempts.
     pub backoff_max: Duration,
@@ -86,8 +87,8 @@ impl RetryingCaller {
         let mut record =
             AttemptHistory { started: Instant::now(), said: Vec::new(), maybe_done: false, last_rejection: None };
         let mut deadline = record.started + call.deadline;
-        // Minimum time that must be left to start an attempt. If the deadline cut an attempt short, the error would change from "not sent"
-        // to "outcome unknown".
+        // Start an attempt only if at least this much time is left before the deadline. An attempt that the deadline interrupts would turn
+        // a clear "not sent" error into "outcome unknown".
         let attempt_min = call.attempt_timeout.min(call.deadline / 10);
         for round in 0_u32.. {
             let mut queue: VecDeque<Arc<KnownNode>> = self.targets.in_preferred_order().into();
@@ -264,8 +265,8 @@ pub(crate) struct CallLimits {
 }
 
 impl CallLimits {
-    /// Returns the limits for a call that can take long on one node. A single attempt may use the whole deadline, instead of timing out
-    /// early so that the next node can be tried.
+    /// Returns the limits for a call that can take long on one node. Normally an attempt times out early, to leave time for trying the next
+    /// node. With these limits, a single attempt may use the whole deadline.
     pub(crate) fn for_long_call(self) -> Self {
         Self { attempt_timeout: self.deadline, ..self }
     }
@@ -280,8 +281,8 @@ impl AttemptHistory {
         }
     }
 
-    /// Returns the error for a call whose deadline has passed. This is normally `Unreachable`. If the last rejection was `Overloaded` or
-    /// `WorkerUnreachable`, it is returned instead, because it shows that the cluster is reachable. A call that may have made a change
+    /// Returns the error for a call whose deadline has passed. The error is normally `Unreachable`. If the last rejection was `Overloaded`
+    /// or `WorkerUnreachable`, the cluster is reachable, so that rejection is returned instead. However, a call that may have made a change
     /// always gets `Unreachable`.
     fn into_error(self, call: CallLimits) -> ClientError {
         match self.last_rejection {
@@ -317,8 +318,8 @@ pub(crate) fn describe_status(status: &Status) -> String {
         return reason.to_string();
     }
     match (causes(status).last().map(ToString::to_string), status.code()) {
-        // A TLS alert suggests a proxy in front of the node. nginx without HTTP/2 aborts the handshake before it sends a certificate, and
-        // so does Caddy for an unknown server name.
+        // A TLS alert suggests a proxy in front of the node. Some proxies abort the handshake before they send a certificate: nginx if
+        // HTTP/2 is off, and Caddy if it does not know the server name.
         (Some(root), _) if root.starts_with("received fatal alert") => {
             format!("{root}; check the address, or make the proxy pass TCP through instead of ending TLS")
         }

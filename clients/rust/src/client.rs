@@ -1,7 +1,7 @@
 //! The typed calls of the client.
 //!
-//! One generic method sends any request, with the time limits from the table of calls. A call has a named method only if it is common, or
-//! if it needs validation or several messages. The `call` module handles retries.
+//! The generic method `Client::call` can send any request. It chooses the time limits based on the kind of call. Separate methods exist
+//! only for common calls, and for calls that need validation or several messages. The `call` module handles retries.
 
 use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
@@ -51,8 +51,8 @@ impl Client {
         }
     }
 
-    /// Makes any call that has a single reply. If the request has no request key, this generates a key, so that the cluster carries the
-    /// request out at most once.
+    /// Sends a request and returns the reply. This works for every call that does not stream. If the request has no request key, this
+    /// method generates a key, so that the cluster executes the request at most once.
     ///
     /// ```no_run
     /// # async fn example(client: sched_client::Client) -> Result<(), sched_client::ClientError> {

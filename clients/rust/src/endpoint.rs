@@ -22,7 +22,7 @@ const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7400";
 /// Maximum number of node addresses. The limit is generous, since a cluster has only three to seven nodes.
 const ADDRESSES_MAX: usize = 64;
-/// Timeout for connecting to a node. After it, the client tries the next node.
+/// Timeout for connecting to a node. If the timeout expires, the client tries the next node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval and timeout of keep-alive pings, which are sent while calls are in flight. If a ping times out, the connection is closed.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -131,7 +131,7 @@ impl Connection {
     }
 }
 
-/// Adds the token and the current trace context to each call. The connection verifies the server before it sends anything.
+/// Adds the token and the current trace context to each call. The token is sent only after the connection has verified the server.
 #[derive(Clone, Debug)]
 pub(crate) struct BearerInterceptor(MetadataValue<Ascii>);
 

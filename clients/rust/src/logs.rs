@@ -1,7 +1,7 @@
 //! Streams the output of a run. If the connection breaks, the stream resumes where it left off.
 //!
-//! The reader remembers the attempt and the offset of the next byte, and asks for them after reconnecting. So a change of leader repeats no
-//! output.
+//! The reader remembers the attempt and the offset of the next byte, and continues from that position after reconnecting. So no output is
+//! repeated when the leader changes.
 
 use crate::call::{CallLimits, RetryingCaller};
 use crate::endpoint::Connection;
@@ -133,7 +133,8 @@ impl Reader {
                 self.open = Some(stream);
                 Ok(Some(chunk))
             }
-            // Treat this as a disconnect, because followed output is complete only after a chunk that has `end` set.
+            // The stream has ended early, so treat this as a disconnect. With `follow`, the output is complete only after a chunk that has
+            // `end` set.
             Ok(None) if self.request.follow => {
                 self.handle_disconnect("the stream ended before the output did".to_owned())
             }

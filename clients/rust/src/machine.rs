@@ -1,7 +1,7 @@
 //! Queries about the local machine, shared by the command line and the daemons.
 //!
-//! A client of the cluster does not need these functions. They are here because all of these programs depend on this crate, and it is their
-//! lowest shared crate that does I/O.
+//! A client of the cluster does not need these functions. The functions are here because the command line and the daemons all depend on
+//! this crate. The lower-level crates that these programs share do no I/O.
 
 use std::process::Command;
 

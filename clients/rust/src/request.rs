@@ -79,7 +79,8 @@ pub struct Update {
     /// The generation (version number) that the task had when the caller read it. The update is rejected if the generation has changed
     /// since.
     pub generation: u64,
-    /// The complete new definition. If it omits a policy, the task keeps its current value for that policy.
+    /// The complete new definition. A policy that the old definition set and this one omits goes back to the cluster's default. A policy
+    /// that both definitions omit keeps its current value.
     pub spec: TaskSpec,
     /// Has the same meaning as [`Submission::late_ok`]. It applies only if the update changes the schedule.
     pub late_ok: bool,

@@ -1,7 +1,7 @@
-//! Order in which to ask nodes: the leader as far as it is known, then nodes that replied recently, then the rest.
+//! Decides the order in which a client tries the nodes: first the last known leader, then nodes that replied recently, then the rest.
 //!
-//! All calls of a client share this knowledge, so that once one call finds a node dead, the other calls need not wait for that node. The
-//! client learns only from the results of calls, and does not probe nodes in the background.
+//! All calls of a client share what they learn about the nodes. Once one call finds that a node is down, the other calls need not wait for
+//! that node. The client learns only from the results of calls, and does not probe nodes in the background.
 
 use crate::endpoint::{Address, Connection};
 use crate::error::ClientError;
@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the client prefers other nodes after it has failed to reach a node. During that time, the client also ignores hints that this
-/// node is the leader, because the address in the hint may work only inside the cluster (a container name, for example).
+/// How long the client prefers other nodes after it has failed to reach a node. During that time, the client also ignores hints that name
+/// the unreachable node as the leader, because the address in the hint may work only inside the cluster (a container name, for example).
 const UNREACHABLE_NODE_PENALTY_DURATION: Duration = Duration::from_secs(10);
 /// Maximum number of leader addresses to remember, in addition to the configured addresses.
 const LEARNED_LEADERS_MAX: usize = 16;
@@ -152,8 +152,8 @@ impl KnownNodes {
         self.record_disconnect(target, true);
     }
 
-    /// Records a broken connection. The node moves to the end of the list of nodes to try only if `unreachable` is set. Otherwise it keeps
-    /// its place, because it may only have restarted and be available again at once.
+    /// Records that the connection to a node has broken. If `unreachable` is set, the node will be tried last. If it is not set, the node
+    /// keeps its place in the order, because the node may just have restarted and already be available again.
     pub(crate) fn record_disconnect(&self, target: &KnownNode, unreachable: bool) {
         if unreachable {
             target.mark_unreachable();

@@ -11,8 +11,8 @@ tokio::task_local! {
     static CURRENT_TRACE: TraceContext;
 }
 
-/// Runs the future `calls`, and attaches `trace` to every client call that it makes. The tasks and runs that these calls create join the
-/// trace, and so do the calls that these runs make.
+/// Runs the future `calls`, and attaches `trace` to every client call that it makes. The trace then includes the tasks and runs that the
+/// calls create, and any calls that those runs make in turn.
 ///
 /// Tokio tasks that the future spawns do not inherit the trace.
 pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {

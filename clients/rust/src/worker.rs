@@ -39,17 +39,17 @@
 //! `schedcli enqueue --queue images --payload '{"width": 640}'`.
 //!
 //! **Guarantees.** A run is executed at least once: an attempt whose worker died or was cut off is given to another worker, by default
-//! within 12 s. A worker starts an attempt at most once, and repeats its report until the cluster has recorded it. A worker that has lost
-//! contact starts nothing after 4 s, asks its handlers to stop after 6 s, drops them after 8 s and has given everything up after 10 s, so
-//! that an attempt elsewhere does not overlap. For actions that cannot be undone, use the run id or the attempt token as an idempotency key
-//! ([`Job::run_id`], [`Job::token`]).
+//! within 12 s. A worker starts an attempt at most once, and repeats its report until the cluster has recorded it. After 4 s without
+//! contact with the cluster, a worker stops starting attempts. It asks its handlers to stop after 6 s, and drops them after 8 s. After 10 s
+//! it has given up its attempts, so that they cannot overlap with new attempts on another worker. For actions that cannot be undone, use
+//! the run id or the attempt token as an idempotency key ([`Job::run_id`], [`Job::token`]).
 //!
 //! At-most-once runs start only after the cluster grants permission. They continue if contact is lost, and are not given to another worker.
 //!
 //! **No persistent state.** The worker has no files. A restarted process is a new worker; the old worker's runs go to other workers when
 //! its lease of 10 s expires.
 //!
-//! The protocol is in `sched-engine`. Other workers use `driver`, `link` and `stop` of this module too.
+//! The protocol is in `sched-engine`. Other worker implementations also use the submodules `driver`, `link` and `stop`.
 
 mod attempt;
 mod credentials;
@@ -87,7 +87,7 @@ use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Default time between asking a handler to stop and dropping it.
+/// Default time that a handler gets to finish after it is asked to stop. After this time, the worker drops the handler.
 const STOP_GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(5);
 /// Default time for handlers to finish when the worker shuts down.
 const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
@@ -149,7 +149,8 @@ impl Worker {
         self
     }
 
-    /// Sets the worker's name, which must be unique in the cluster. The default is the name of a queue and a random number.
+    /// Sets the worker's name, which must be unique in the cluster. The default is the name of one of the worker's queues, followed by a
+    /// random number.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
@@ -187,7 +188,8 @@ impl Worker {
         self
     }
 
-    /// Sets the time for handlers to finish by themselves when the worker shuts down ([`run_until`](Self::run_until)). The default is 20 s.
+    /// Sets how long handlers may take to finish by themselves when the worker shuts down ([`run_until`](Self::run_until)). The default is
+    /// 20 s.
     #[must_use]
     pub fn shutdown_timeout(mut self, shutdown_timeout: Duration) -> Self {
         self.shutdown_timeout = shutdown_timeout;
@@ -267,7 +269,8 @@ impl Worker {
         let first = self.queues.first().cloned().unwrap_or_default();
         let name = self.name.unwrap_or_else(|| {
             let mark: u64 = rand::random();
-            // Shorten the queue's name, so that the random suffix fits into a worker's name.
+            // The default worker name is the first queue's name plus a random suffix. Truncate the queue's name to leave room for the
+            // suffix.
             format!("{}-{mark:016x}", first.chars().take(48).collect::<String>())
         });
         validate::validate_name("worker", &name)?;

@@ -54,7 +54,7 @@ impl SystemZones {
         Self { system, embedded: TimeZoneDatabase::bundled(), used }
     }
 
-    /// Checks whether the system's data was updated. Returns the data that is used from now on.
+    /// Checks whether the system's time zone data was updated. Returns the version and source of the data that is now in use.
     pub fn refresh(&self) -> ZoneData {
         let newest = newest_zone_data(self.system.as_ref().map(|(folder, _)| folder.as_path()));
         let mut used = self.used.write();

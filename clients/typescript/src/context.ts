@@ -3,8 +3,8 @@ import type { Assignment } from "./api.js";
 /** The second argument of a handler. */
 export interface Context {
   /**
-   * Aborts if the run is cancelled, exceeds a time limit or loses its lease, or if the worker's grace period for shutdown ends. After that,
-   * the handler's result is ignored.
+   * A signal that is aborted if the run is cancelled, exceeds a time limit or loses its lease, or if the worker's grace period for shutdown
+   * ends. Once the signal is aborted, the handler's result is ignored.
    */
   readonly signal: AbortSignal;
   /** Id of the run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key for other systems. */

@@ -1,4 +1,5 @@
-// The handle that `enqueue` returns. It is an interface, because a real cluster and the fake queue of tests each implement it.
+// The handle that `enqueue` returns. It is an interface because it has two implementations: one for a real cluster, and one for the fake
+// queue in tests.
 
 import type { Duration } from "./duration.js";
 

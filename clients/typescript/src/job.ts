@@ -6,7 +6,10 @@ import type { Handle } from "./handle.js";
 import { checkInteger, checkOptions } from "./options.js";
 import { decode, encode, type Schema } from "./values.js";
 
-/** The node's limit for a result. It is also checked here, because a much larger result would not even fit into a request. */
+/**
+ * Maximum size of a result that a node accepts. This library checks the size too, because a much larger result would not even fit into a
+ * request.
+ */
 const RESULT_BYTES_MAX = 16 * 1024;
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
@@ -61,8 +64,8 @@ export interface EnqueueOptions {
   /** Deduplication key. For each job and key, at most one call waits in the queue at a time. */
   key?: string;
   /**
-   * Applies if a call with the same key is already waiting. `"keep"` (the default) leaves that call unchanged. `"replace"` gives it the new
-   * argument and start time.
+   * What to do if a call with the same key is already waiting. `"keep"` (the default) leaves the waiting call unchanged. `"replace"` gives
+   * the waiting call the new argument and start time.
    */
   ifExists?: "keep" | "replace";
 }
@@ -136,7 +139,10 @@ export class Job<Args, Result> {
     return (await this.#app.backend.enqueue(this, calls, options)) as Handle<Result>[];
   }
 
-  /** Returns a handle for an earlier call of this job. If `id` is not a call of this job, the handle's methods throw `Refused`. */
+  /**
+   * Returns a handle for a call of this job that was enqueued earlier. If `id` does not identify such a call, the handle's methods throw
+   * `Refused`.
+   */
   handle(id: number): Handle<Result> {
     return this.#app.backend.handle(this, checkInteger("id", id, 1, Number.MAX_SAFE_INTEGER)) as Handle<Result>;
   }

@@ -89,8 +89,8 @@ function describeValue(value: unknown): string {
 }
 
 /**
- * Whether every `Date` in `expected` is also in `received`, with the same time. The time may differ if the caller did not supply the
- * `Date`, for example if the schema defaults to the current time.
+ * Whether every `Date` in `expected` is also in `received`, with the same time. The times are compared only for dates that the caller
+ * supplied. Other dates may differ, for example if the schema fills in the current time as a default.
  */
 function keepsDates(expected: unknown, received: unknown, given: Map<number, string>): boolean {
   if (types.isDate(expected)) return types.isDate(received) && (+received === +expected || !given.has(+expected));

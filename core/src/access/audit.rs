@@ -21,8 +21,8 @@ impl AuditLogPart {
 
     /// Returns the part of the audit log that records `call` if the call is accepted.
     pub(crate) fn for_call(call: Call) -> Self {
-        // The `Tasks` part records sign-ons, and calls that concern a single namespace. There can be any number of them, and they must not
-        // push the admins' changes out of the `Cluster` part.
+        // Sign-ons and calls about a single namespace go into the `Tasks` part. They can be very frequent. In the `Cluster` part, they
+        // would soon push out the lines that record changes by admins.
         match call.permission() {
             Some(needed) if needed.everywhere && needed.role.includes(Role::Operator) && call != Call::SignOn => {
                 Self::Cluster
@@ -45,7 +45,7 @@ pub enum AuditOutcome {
 /// A line of the audit log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AuditLine {
-    /// SHA-256 of the previous line, see [`hash`](Self::hash). Zeros in the first line.
+    /// SHA-256 of the previous line, see [`hash`](Self::hash). For the first line of the log, all bytes are zero.
     pub previous: [u8; 32],
     /// The state machine's time when this line was written.
     pub at: Timestamp,
@@ -86,9 +86,9 @@ impl AuditLine {
     }
 }
 
-/// Checks that `lines` form an unbroken hash chain. `previous` is the hash of the line before them: zeros at the start of the log, or else
-/// the result of the previous check. Returns the hash of the last line. To confirm that hash, compare it with the hash that the cluster
-/// stores in the next line or in [`AuditLogPosition`].
+/// Checks that `lines` form an unbroken hash chain. `previous` is the hash of the line just before `lines`. Pass zeros at the start of the
+/// log. After that, pass the hash that the previous call returned. Returns the hash of the last line. To confirm that hash, compare it with
+/// the hash that the cluster stores in the next line or in [`AuditLogPosition`].
 ///
 /// # Errors
 /// Returns the position of the first line that breaks the chain.

@@ -2,8 +2,9 @@
 
 use super::AllowList;
 
-/// Whether a list allows an image. An entry is an image with its tag or digest, a repository with all its tags, or a repository prefix up
-/// to a slash: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup`, `ghcr.io/acme/`.
+/// Whether a list allows an image. An entry with a tag or digest, such as `ghcr.io/acme/backup:1.4`, allows only that image. A repository,
+/// such as `ghcr.io/acme/backup`, allows all its tags. An entry that ends with a slash, such as `ghcr.io/acme/`, allows every image with
+/// that prefix.
 pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
     let image = qualify_image_name(image);
     let fits = |entry: &String| {

@@ -302,8 +302,8 @@ impl Access {
                 "the queue {NODE_QUEUE:?} is for the cluster itself; only the workers of nodes can serve it"
             )));
         }
-        // A worker with the role `app` must not serve built-in actions, because workers for these actions receive secrets. Otherwise an
-        // application could submit a task, run it on its own worker, and so read secrets that are restricted to certain hosts.
+        // A worker with the role `app` must not serve built-in actions, because workers for these actions receive secrets. Without this
+        // check, an application could submit a task, run it on its own worker, and so read secrets that are restricted to certain hosts.
         let is_built_in = |queue: &String| queue.starts_with(ACTION_KIND_QUEUE_PREFIX);
         if self.rights.role == Role::App && (queues.is_empty() || queues.iter().any(is_built_in)) {
             return Err(denied_error(format!(
@@ -331,8 +331,8 @@ impl Access {
         }
     }
 
-    /// Whether the principal may resume a worker's session. It may if it opened the session, or if its token would allow opening an
-    /// identical session.
+    /// Whether the principal may resume a worker's session. The principal must either have opened the session, or have a token that would
+    /// allow opening an identical session.
     pub(crate) fn can_resume_session(&self, session: &Session) -> bool {
         self.principal == session.principal
             || (self.rights.namespaces.is_superset_of(&session.namespaces)

@@ -128,7 +128,7 @@ impl NamespaceRules {
         Self { users: Self::default().users, ..self }
     }
 
-    /// Whether commands may run as root. They may only if `users` lists root explicitly.
+    /// Whether commands may run as root. Root is allowed only if `users` lists it explicitly.
     pub fn allows_root(&self) -> bool {
         self.users.names().into_iter().flatten().any(|user| is_root(user))
     }

@@ -66,7 +66,7 @@ impl Provider {
         (&self.issuer, &self.client_id) == (&other.issuer, &other.client_id)
     }
 
-    /// Checks the record and its name.
+    /// Validates the provider's settings and its name.
     ///
     /// # Errors
     /// Fails if a field is invalid. The error names the field and says what would be accepted.

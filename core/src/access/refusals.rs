@@ -25,7 +25,7 @@ pub struct Refusal {
 pub struct RefusalCounter(pub(crate) BTreeMap<(Option<Principal>, Call), Refusal>);
 
 impl RefusalCounter {
-    /// Counts a rejected call. If this would need a new entry but the map is full, the call is counted as if it came from an
+    /// Counts a rejected call. If the map is full and has no entry for this caller and call, the call is counted as if it came from an
     /// unauthenticated caller.
     pub fn record(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
         let is_full =

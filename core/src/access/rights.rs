@@ -123,7 +123,7 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Returns the rights of a role without further limits.
+    /// Returns the full rights of `role`, with no restrictions on namespaces, tasks, workers, queues or labels.
     pub fn from_role(role: Role) -> Self {
         Self {
             role,
@@ -187,7 +187,8 @@ impl Rights {
     /// Checks the rights of a new token.
     pub(super) fn check(&self) -> Result<(), Rejection> {
         let role = self.role;
-        // These roles cannot be limited to some namespaces. An admin could bypass such a limit by creating a new token.
+        // The roles `Admin` and `Node` must have access to all namespaces. An admin could bypass a restriction anyway, by creating a new
+        // token.
         if matches!(role, Role::Admin | Role::Node) && !self.namespaces.is_any() {
             return Err(Rejection::invalid(
                 "namespaces",

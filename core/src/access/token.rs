@@ -24,8 +24,8 @@ pub struct NewToken {
     pub calls_per_second_max: Option<u32>,
 }
 
-/// Settings for a token that can only be exchanged. A user exchanges it for a personal token (`Login`), and a node exchanges it for cluster
-/// membership (`Enter`).
+/// Settings of a one-time token, whose only use is to be exchanged for something else. A user exchanges it for a personal token (`Login`),
+/// and a node exchanges it for cluster membership (`Enter`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TokenExchangeTerms {
     /// Number of times that the token can still be exchanged.
@@ -44,8 +44,8 @@ pub struct AccessToken {
     pub hash: [u8; 32],
     /// Rights.
     pub rights: Rights,
-    /// Set only for a one-time token. The only use of such a token is to exchange it, either for another token or for a node's membership
-    /// in the cluster.
+    /// Terms for exchanging the token, if it is a one-time token. A one-time token can only be exchanged, either for another token or for a
+    /// node's membership in the cluster.
     pub exchange: Option<TokenExchangeTerms>,
     /// Time at which the token expires, by the state machine's clock.
     pub expires_at: Option<Timestamp>,

@@ -11,8 +11,8 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
-/// Internal namespace for the secrets that hold channel URLs. The leading space makes it an invalid name, so tasks and the calls that
-/// manage secrets cannot access it.
+/// Internal namespace for the secrets that hold channel URLs. The leading space makes the name invalid, so neither tasks nor the API calls
+/// for secrets can access this namespace.
 pub const ADDRESS_NAMESPACE: &str = " channels";
 /// The keyword that users write in place of a channel name to mean "no channel".
 pub const NO_CHANNEL: &str = "none";
@@ -22,7 +22,7 @@ const NAME_BYTES_MAX: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Format {
-    /// JSON for programs, with the headers of Standard Webhooks.
+    /// Machine-readable JSON, sent with the headers that the Standard Webhooks specification defines.
     Webhook,
     /// An incoming webhook of Slack or Mattermost.
     Slack,

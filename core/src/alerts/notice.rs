@@ -1,7 +1,7 @@
 //! Notifications that wait to be sent.
 //!
-//! A command that causes a notification stores it in the same step, so it is not lost when the leader changes. The leader sends it, and
-//! deletes it when the receiver has accepted it. A new leader may send the same notification again, with the same id.
+//! A notification is stored by the same command that causes it, so a change of leader cannot lose it. The leader sends the notification,
+//! and deletes it once the receiver has accepted it. A new leader may send the same notification again, with the same id.
 
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::Report;

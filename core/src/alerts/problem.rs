@@ -1,5 +1,5 @@
-//! Problems are the single list of everything that needs attention. Front ends, metrics and [channels](crate::alerts::channel) all show
-//! this list.
+//! Everything that needs attention is recorded in a single list of problems. Front ends, metrics and [channels](crate::alerts::channel) all
+//! show this list.
 //!
 //! When a run ends or an occurrence is missed, `apply` opens or closes the resulting problem in the same step. Other problems depend on
 //! time or on connections, so the leader detects and proposes them. Receivers are notified when a problem opens, once a day while it stays
@@ -22,8 +22,8 @@ use std::fmt;
 const HOUR_MS: i64 = 3_600_000;
 /// Time between two messages about a problem that stays open.
 const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
-/// Once a queue's problem has this many failures, it is announced again each time the count doubles, but at most once per
-/// `GROWTH_INTERVAL_MS_MIN`. Otherwise a problem opened by a few failures would hide a later mass failure.
+/// Once a queue has this many failures, its problem is announced again each time the number of failures doubles. The announcements are at
+/// least `GROWTH_INTERVAL_MS_MIN` apart. Without them, a problem opened by a few failures would hide a later mass failure.
 const GROWTH_REPORTS_MIN: u64 = 16;
 const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 
@@ -124,8 +124,8 @@ impl fmt::Display for ProblemId {
 }
 
 impl TaskStatus {
-    /// Returns the queue under which this task's problems are grouped, if any. One-shot tasks are grouped, because an application submits
-    /// thousands of them and they tend to fail together. Unnamed one-shot tasks without a queue are grouped under the empty string.
+    /// Returns the queue under which this task's problems are grouped, if any. Only one-shot tasks are grouped, because an application
+    /// submits thousands of them and they tend to fail together. Unnamed one-shot tasks without a queue are grouped under the empty string.
     pub fn shared_queue(&self) -> Option<&str> {
         let queue = self.queue.as_deref().filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
         queue.or((!self.is_named).then_some("")).filter(|_| self.kind == ScheduleKind::OneShot)
@@ -155,9 +155,9 @@ pub struct Problem {
 pub(crate) struct Announcement {
     /// All current receivers of the problem.
     pub(crate) receivers: Vec<NotifyTarget>,
-    /// Receivers that have not been notified of the problem yet, or whose address has changed since.
+    /// Receivers that have not been notified of the problem yet, or whose address has changed since they were notified.
     pub(crate) new: Vec<NotifyTarget>,
-    /// Whether the receivers that are not in `new` get a reminder.
+    /// Whether to send a reminder to the receivers that already know about the problem (those not listed in `new`).
     pub(crate) is_reminder: bool,
 }
 
@@ -193,8 +193,8 @@ impl Problem {
         Ok(found)
     }
 
-    /// Whether the leader should propose a review of this problem. It should if the problem is ready to close, if a notification is due, or
-    /// if the receivers have changed.
+    /// Whether the leader should propose a review of this problem. A review is needed if the problem is ready to close, if a notification
+    /// is due, or if the receivers have changed.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
@@ -203,8 +203,8 @@ impl Problem {
         Ok(self.is_quiet(now) || due.is_reminder || !due.new.is_empty() || due.receivers != self.receivers)
     }
 
-    /// Returns how long the problem must go without a new report before it closes automatically. Most problems are expected to be closed by
-    /// a later success instead, and return `None`.
+    /// Returns how long the problem must go without a new report before it closes automatically. Returns `None` for most problems, because
+    /// a later success is expected to close them.
     pub(crate) fn quiet_ms(&self) -> Option<i64> {
         match self.id.kind {
             ProblemKind::Queue => Some(HOUR_MS),

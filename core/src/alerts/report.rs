@@ -35,10 +35,10 @@ pub struct Report {
     pub queue: Option<String>,
     /// Number of failures in `queue`, or 0 if the report is not about a queue. `incident` describes only the newest failure.
     pub queue_failures: u64,
-    /// The last bytes of the run's output, or of the response that a receiver sent.
+    /// The last bytes of the run's output, or of the response from an alert receiver such as a webhook.
     #[serde(with = "serde_bytes")]
     pub output: Vec<u8>,
-    /// Whether this report tells a former receiver that the problem is now sent to other receivers.
+    /// Whether this report tells a receiver that notifications about the problem will go to other receivers from now on.
     pub is_rerouted: bool,
 }
 
@@ -75,7 +75,7 @@ pub enum Incident {
     QuietSince(Timestamp),
     /// The caller with this name has dismissed the problem.
     DismissedBy(String),
-    /// The caller `by` has retried or dismissed the failed jobs of the queue.
+    /// A user has retried or dismissed the queue's failed jobs. `by` is the user's name.
     QueueSettled { by: String, is_retried: bool },
     /// The task was dequeued or deleted.
     TaskRemoved,

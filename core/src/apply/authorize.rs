@@ -68,8 +68,8 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
     Ok(())
 }
 
-/// Rejects a command as "not found" if the caller has no access to its task. `ApplyContext` cannot simply hide all such tasks, because
-/// ending a run must also update downstream tasks that the caller may not have access to.
+/// Rejects a command as "not found" if the caller has no access to the command's task. `ApplyContext` cannot simply hide every inaccessible
+/// task, because ending a run must update its downstream tasks even if the caller has no access to them.
 fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
     let (id, missing) = match (command, command.task()) {
         (Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. }, _) => {
@@ -85,7 +85,7 @@ fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), Han
 }
 
 /// Whether a command changes or starts an existing task in [`NODE_QUEUE`], or a run of such a task. Returns false if the task or run is
-/// missing or hidden, because the command's handler rejects that case.
+/// missing or hidden from the caller, because the handler then rejects the command anyway.
 fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
@@ -104,8 +104,8 @@ fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<
     }
 }
 
-/// Returns the API call that the caller must be allowed to make in order to issue this command. Revoking the caller's own token is a
-/// logout, which needs no admin.
+/// Returns the API call whose permission this command requires. Revoking the caller's own token counts as a logout, which needs no admin
+/// rights.
 pub(crate) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
     match &item.command {
         Command::Access(change) => match **change {

@@ -1,4 +1,4 @@
-//! `Configure`: changes cluster settings individually; the last write wins.
+//! Handles `Configure`, which changes individual cluster settings. If two commands change the same setting, the later command wins.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;

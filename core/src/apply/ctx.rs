@@ -214,7 +214,7 @@ impl<'a> ApplyContext<'a> {
 
     pub(crate) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
         let (table, key) = (key.table(), key.encode());
-        // This cannot fail on any input: it depends only on which variant of `Key` the calling code has chosen.
+        // No input can make `expect` panic, because the record kind depends only on which variant of `Key` the calling code has chosen.
         let kind = record_kind(table, &key).expect("the key of a record names its kind");
         self.staged.put(table, key, encode(kind, value));
     }

@@ -137,8 +137,8 @@ impl ApplyContext<'_> {
         let before = old.and_then(|status| task_index_key(id, status));
         let after = new.and_then(|status| task_index_key(id, status));
         self.move_key(&before, &after);
-        // Wake the ticker if the task is due, even though its key is unchanged, because the ticker may already have scanned past that key.
-        // This happens, for example, if a pause ends exactly at a run time.
+        // If the task is due, wake the ticker even though the task's index key has not changed. The ticker may already have scanned past
+        // that key, for example if a pause ends exactly at a run time.
         if let Some(Key::Waiting(priority, at, _)) = after
             && before == after
             && at <= self.now()

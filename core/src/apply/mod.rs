@@ -1,7 +1,7 @@
 //! The state machine: applies log entries to the tables, deterministically and without I/O of its own.
 //!
-//! Each command has its own file. `authorize` checks the caller first. Handlers validate a command, then change records through their
-//! context, which maintains the indexes. If a handler rejects a command, its staged changes are rolled back.
+//! Each command has its own file. `authorize` checks the caller first. Handlers validate a command, then change records through the
+//! `ApplyContext`, which maintains the indexes. If a handler rejects a command, its staged changes are rolled back.
 
 mod access;
 pub(crate) mod alerts;

@@ -62,8 +62,8 @@ pub(crate) fn apply_once<'a>(
     Ok(known.reply)
 }
 
-/// Counts a request key against a namespace's quota, and returns that namespace. This is normally `namespace`. If the caller has no access
-/// to `namespace`, the first namespace in the caller's rights is charged instead.
+/// Counts a request key against the quota of `namespace`. If the caller has no access to `namespace`, the key counts against the first
+/// namespace that the caller's rights list. Returns the namespace whose quota was used.
 fn count_request_key_against_quota(ctx: &mut ApplyContext<'_>, namespace: &str) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own.filter(|_| !ctx.caller.rights.reaches(namespace)).map_or(namespace, String::as_str).to_owned();

@@ -6,10 +6,11 @@ use crate::command::Reply;
 use crate::error::Rejection;
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 
-/// Raises the feature level if `now` is set. Otherwise, it records the time since which all members have supported `level`.
+/// Raises the feature level to `level` if `now` is true. Otherwise, only records the time at which all members were first seen to support
+/// `level`.
 ///
-/// The level is stored even if this release does not support it. This node then stops at the next log entry, while the nodes with the newer
-/// release continue.
+/// The level is stored even if this release does not support it. Once an unsupported level takes effect, this node stops at the next log
+/// entry. Nodes with a newer release that supports the level continue.
 pub(crate) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
         return Err(Rejection::wrong_state(

@@ -4,7 +4,7 @@ use crate::access::AuditLine;
 use crate::error::StorageFault;
 use crate::tables::{AuditLogPart, Key, SchedulerMetadata, Table, View, decode_record, keys};
 
-/// Returns a description of each gap or changed line in the audit log. It reads the log page by page, because it can be large.
+/// Returns a description of each gap or changed line in the audit log. The log can be large, so this function reads it page by page.
 ///
 /// # Errors
 /// Fails if the tables cannot be read or a line cannot be decoded.

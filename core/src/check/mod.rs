@@ -85,7 +85,7 @@ fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
     Ok(findings)
 }
 
-/// Checks successive states, reading only the changes between them.
+/// Checks the invariants of a state as it changes. The checker keeps its own copy of the state, so it only needs to read the changes.
 #[derive(Clone, PartialEq, Default)]
 pub struct Checker(State);
 
@@ -273,7 +273,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A task's list of lost runs is complete and correct.
+/// Checks that each task's list of lost runs is complete and correct.
 fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let actual: Vec<_> = state.runs_of(*id).filter(|run| run.state.is_lost()).map(|run| run.id.number).collect();
@@ -377,7 +377,7 @@ fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) 
     }
 }
 
-/// A task has deferred runs only while it has a live run.
+/// Checks that every task with deferred runs also has a live run.
 fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         if !status.deferred.is_empty() && status.live.is_empty() {
@@ -433,8 +433,8 @@ fn assigned_runs_have_a_session(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that no two sessions share a worker journal. Otherwise an old session could keep runs while their worker continues in a new
-/// session.
+/// Checks that no two sessions share a worker journal. If they did, runs could stay assigned to a worker's old session after the worker has
+/// moved to a new session.
 fn journals_belong_to_one_session(state: &State, findings: &mut Vec<String>) {
     let mut journals = BTreeSet::new();
     for (id, session) in &state.sessions {
@@ -540,8 +540,8 @@ fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that the index of unique tasks lists one or two unfinished tasks under each name. The second task is the successor of the first
-/// and must not have started. Only a successor's runs may be in the state `Successor`.
+/// Checks the index of unique tasks. Each name must have one or two tasks, and they must be unfinished. If there are two, the second (the
+/// successor) waits for the first, so it must not have started. Only a successor's runs may be in the state `Successor`.
 fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<String>) {
     for tasks in state.unique_tasks.values() {
         let is_unfinished = |id| state.statuses.get(id).is_some_and(TaskStatus::is_unfinished_unique);
@@ -655,7 +655,8 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that each stored revision (an earlier task definition) belongs to an existing task, and is at most `REVISIONS_MAX` revisions old.
+/// Checks the stored revisions (earlier task definitions). Each must belong to an existing task, and must be at most `REVISIONS_MAX`
+/// revisions behind the task's current definition.
 fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
     for key in state.index(Table::Revisions) {
         let age = |id: RunId| state.tasks.get(&id.task)?.last_change().revision.checked_sub(id.number);
@@ -795,7 +796,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns a task's runs without child runs, because the task's lists and counters leave child runs out.
+    /// Returns a task's runs. Child runs are left out, because the task's lists and counters do not include them either.
     fn runs_of(&self, task: TaskId) -> impl Iterator<Item = &Run> {
         self.runs
             .range(RunId::new(task, 0)..=RunId::new(task, u64::MAX))

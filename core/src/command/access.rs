@@ -127,9 +127,9 @@ pub enum AccessChange {
         principal: Principal,
         /// The caller's name at the time of the backup.
         name: String,
-        /// The caller's IP address. It is `None` if a scheduled backup task gets the data from the node on which it runs.
+        /// The caller's IP address. It is `None` if the caller is a scheduled backup task that reads the data from its own node.
         address: Option<IpAddr>,
-        /// Human-readable note that says how much of the cluster key the backup contains.
+        /// Human-readable note that says whether the backup contains the cluster key, and in what form.
         content: String,
     },
     /// Creates or replaces an identity provider. Existing tokens are revoked if the rule that granted them was removed, or if the issuer or
@@ -164,7 +164,7 @@ pub enum AccessChange {
 }
 
 impl AccessChange {
-    /// Returns the client call that the change carries out.
+    /// Returns the API call with which a client requests this change.
     pub(super) fn call(&self) -> Call {
         match self {
             AccessChange::CreateToken(_) => Call::CreateToken,

@@ -65,7 +65,7 @@ pub enum LeaderHint {
         /// Task.
         task: TaskId,
     },
-    /// A run was assigned for the first time or has ended, and its task has a monitoring URL to ping.
+    /// The task's monitoring URL must be pinged, because a run was assigned for the first time or has ended.
     Heartbeat {
         /// Run.
         run: RunId,

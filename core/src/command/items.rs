@@ -27,13 +27,15 @@ pub struct FireItem {
     pub calendars: u64,
 }
 
-/// Occurrences of a task's old schedule that are due, but have not been fired yet, at the moment the schedule is replaced.
+/// The occurrences that are left over when a task's schedule is replaced. They are already due under the old schedule, but have not been
+/// fired yet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DueOccurrences {
     /// The occurrences.
     pub range: MissedRange,
-    /// Value of [`crate::task::TaskStatus::occurrences`] when the leader computed `range`. It is needed because a `Fire` command may handle
-    /// the first occurrences in `range` before the schedule is replaced.
+    /// Value of the counter [`crate::task::TaskStatus::occurrences`] when the leader computed `range`. A `Fire` command may still handle
+    /// the first occurrences in `range` before the schedule is replaced. If the counter has since grown by 2, for example, the first two
+    /// occurrences are already handled.
     pub handled: u64,
 }
 

@@ -76,7 +76,7 @@ impl CommandWithOrigin {
     }
 }
 
-/// Everything that changes the state. The order of the variants is part of the disk format: append new ones.
+/// A command that changes the replicated state. The order of the variants is part of the disk format, so add new variants at the end.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// Accepts a task.
@@ -270,9 +270,9 @@ pub enum Command {
     },
     /// Applies the retention rules.
     Retain {
-        /// Tasks whose ended runs are deleted if the runs are too old. A task that has ended is itself deleted if it is too old.
+        /// Tasks to clean up. Each task's expired runs are deleted. If the task has ended and has expired too, the task itself is deleted.
         expired: Vec<TaskId>,
-        /// The oldest ended tasks. They are deleted as long as the cluster has more ended tasks than its limit.
+        /// The oldest ended tasks. Each one is deleted only if the number of ended tasks still exceeds the cluster's limit.
         oldest: Vec<TaskId>,
         /// Stored replies are deleted if they expire at or before this time.
         requests_until: Timestamp,
@@ -321,13 +321,13 @@ pub enum Command {
         /// Lines of the task's ledger (its record of occurrences that did not run) are deleted if they are older than this time.
         lines_before: Option<Timestamp>,
     },
-    /// Stores the result of the leader's repeated search for a task's next run time.
+    /// Stores a task's next run time after the leader has searched the task's schedule again.
     SearchedAgain {
         /// Task.
         task: TaskId,
         /// The task's generation when the leader prepared this command. The command is rejected if the task has changed since then.
         generation: u64,
-        /// The next run time. If the search gave up before it found one, this says when to search again.
+        /// The task's next run time. If the search gave up without a result, this field holds the time at which to search again.
         next: NextRun,
     },
     /// Creates or replaces a calendar.
@@ -363,7 +363,8 @@ pub enum Command {
         /// Worker name.
         worker: String,
     },
-    /// Reports that an attempt never started and never will, according to the worker's journal. Also applies to lost runs.
+    /// Reports that, according to the worker's journal, an attempt has not started and will never start. The command also applies to LOST
+    /// runs.
     NotStarted {
         /// Run.
         run: RunId,
@@ -417,7 +418,7 @@ pub enum Command {
     Upgrade {
         /// New level, which all members support.
         level: u32,
-        /// If true, the new level takes effect now. If false, the command only records the time since which all members have supported the
+        /// If true, the new level takes effect now. If false, the command only records when all members were first seen to support that
         /// level.
         now: bool,
     },
@@ -442,7 +443,7 @@ pub enum Command {
     },
     /// Begins, continues or ends a [`BacklogPeriod`](crate::tables::BacklogPeriod).
     Burst {
-        /// Whether due tasks remain after the ticker round that proposed this entry.
+        /// Whether more tasks are still due after the ticker's current round of firing tasks.
         has_more: bool,
     },
     /// Assigns the run that the preceding `Submit` in the same log entry creates. The leader cannot use `Assign` for this, because it does
@@ -451,7 +452,7 @@ pub enum Command {
         /// Session that gets the run.
         session: SessionId,
     },
-    /// Cancels all runs of a task that have not ended.
+    /// Cancels all of a task's unfinished runs.
     CancelAll {
         /// Task.
         task: TaskRef,
@@ -464,7 +465,7 @@ pub enum Command {
         run: RunId,
         /// Generation that the task had when the workers were selected.
         generation: u64,
-        /// Names of the workers for which a child run is created. If the parent is being retried, it keeps its original workers.
+        /// Names of the workers that each get a child run. A retried parent run keeps its original workers instead.
         workers: BTreeSet<String>,
     },
     /// Deletes the record of a worker that has no session, so that no more child runs are created for that worker.
@@ -472,7 +473,8 @@ pub enum Command {
         /// Worker name.
         worker: String,
     },
-    /// Records which upstream occurrences a run depends on. If the runs of these occurrences have finished, the run stops waiting for them.
+    /// Records which upstream occurrences a downstream run depends on. If the runs for these occurrences have finished, the downstream run
+    /// stops waiting.
     Release {
         /// Run that waits for upstream runs.
         run: RunId,
@@ -680,10 +682,10 @@ pub struct StoredReply {
 }
 
 impl StoredReply {
-    /// Returns the reply if it belongs to the given call with the given content.
+    /// Returns the stored reply, after checking that `call` and `content` (the request's hash) match the original request.
     ///
     /// # Errors
-    /// Fails if the request key was used for a different request, because that request's reply would mislead the caller.
+    /// Fails if they do not match. The request key was then used for a different request, and the stored reply would mislead the caller.
     pub fn into_matching_reply(self, call: Call, content: u64) -> Result<Reply, Rejection> {
         let used_for = match (self.call == call, self.content == content) {
             (true, true) => return Ok(self.reply),

@@ -1,5 +1,5 @@
-//! Data about an ended upstream run, which a downstream task keeps until it has created its own run. The data is copied, because retention
-//! may delete the upstream run first. The rules are in [`crate::apply`].
+//! Data copied from an ended upstream run. A downstream task keeps the copy until the downstream run is created, because retention may
+//! delete the upstream run before then. The rules are in [`crate::apply`].
 
 use crate::run::RunOrigin;
 use crate::time::Timestamp;
@@ -20,8 +20,8 @@ pub struct FollowedRun {
 }
 
 impl FollowedRun {
-    /// Whether this chain of dependent runs was started by a backfill. If so, the downstream run is never skipped for being late, and if
-    /// its task is paused, it waits until the pause ends.
+    /// Whether this chain of dependent runs was started by a backfill. In such a chain, the downstream run is never skipped for being late.
+    /// If the downstream task is paused, the run waits until the pause ends.
     pub fn is_backfill(&self) -> bool {
         self.origin.as_ref().is_some_and(RunOrigin::is_backfill)
     }

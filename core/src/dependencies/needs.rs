@@ -4,9 +4,10 @@
 //! Finding these occurrences is called pairing, and the leader does it ([`plan_release`]). `apply` stores the pairs, and releases the
 //! waiting run once the upstream runs have finished.
 //!
-//! Needs are independent of the overlap queue. A run that is deferred behind another run is paired and released as usual, and keeps its
-//! place in the queue. A run enters the state [`Needing`] only when its needs are the next thing that blocks it. Upstream tasks are
-//! referenced by name, so if a task is enqueued again under the same name, the dependency applies to the new task.
+//! The policy `needs` is independent of the overlap policy. A run that is deferred behind another run is paired and released as usual, and
+//! keeps its place among the deferred runs. A run enters the state [`Needing`] only when its upstream runs are the next thing that it must
+//! wait for. Upstream tasks are referenced by name, so if a task is enqueued again under the same name, the dependency applies to the new
+//! task.
 
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
@@ -117,8 +118,8 @@ impl PairingInputs<'_> {
     }
 }
 
-/// Builds the `Release` command for a run that waits for upstream runs. The command records the run's upstream occurrences, ends its wait,
-/// or fails it. Returns `None` if the command would change nothing.
+/// Builds the `Release` command for a run that waits for upstream runs. The command can record which upstream occurrences the run needs,
+/// let the run proceed, or fail the run. Returns `None` if the command would change nothing.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
@@ -153,7 +154,7 @@ pub(crate) fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, Ta
     Ok(task.zip(read_record(view, &Key::Status(id))?))
 }
 
-/// Returns the tasks that list `name` in their `needs` policy, even if the task with that name has been dequeued.
+/// Returns the tasks whose `needs` policy lists the upstream task `name`. This works even if the upstream task has been dequeued.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
@@ -251,8 +252,8 @@ impl NeedState<'_> {
         } else {
             self.need.task.to_string()
         };
-        // Write `+00:00` instead of `Z`, because front ends convert timestamps that end in `Z` to a human-readable form that command line
-        // flags do not accept.
+        // This time goes into a suggested command, so write `+00:00` instead of `Z`. Front ends reformat times that end in `Z` for display,
+        // and `schedcli` would not accept the reformatted time.
         let time = at.to_string().replace('Z', "+00:00");
         let is_ahead = status.next != NextRun::Never
             && status.last_scheduled < Some(at)

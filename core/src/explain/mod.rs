@@ -49,8 +49,8 @@ pub struct NextOccurrenceFacts {
     pub closed: Option<(String, Timestamp)>,
     /// The next occurrence at which all calendars are open.
     pub open: Option<NextRun>,
-    /// Calendars that are running out of dates, each with the last time at which it is closed. A calendar is listed if that time is before
-    /// the task's next occurrence, or only shortly after the occurrence.
+    /// Calendars that are running out of dates, as pairs of name and last closed time. A calendar is listed if its last closed time is
+    /// before, or only shortly after, the task's next occurrence.
     pub over: Vec<(String, Timestamp)>,
     /// Description of the upstream occurrences that the next run depends on
     /// ([`crate::dependencies::needs::PairingInputs::describe_pairs`]).
@@ -325,8 +325,8 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
     let lost = status.lost.last().copied().filter(|number| !status.live.contains(number));
     let failed = newest(RunOutcome::Failed)?.max(lost);
     let is_last = failed > newest(RunOutcome::Finished)?;
-    // A task can still count as failing after a newer run has succeeded, because that run may only be a backfill. In that case, fall back
-    // to the run that marked the task as failing.
+    // A successful backfill run does not stop a task from counting as failing. So if the newest run succeeded but the task is still
+    // failing, fall back to the run that marked the task as failing.
     let failing = status.recent.failing_since.map(|_| status.recent.health_run);
     let failing = failing.filter(|number| *number > 0 && !status.live.contains(number));
     Ok(failed.filter(|_| is_last).or(failing).map(|number| RunId { task: id, number }))

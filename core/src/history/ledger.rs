@@ -35,7 +35,7 @@ pub enum LedgerLineContent {
     /// A spooled operation that failed.
     DrainFailed(SpoolFailure),
     /// Consecutive occurrences that were skipped because a calendar was closed. If the next occurrence is skipped too, it is added to the
-    /// same line.
+    /// same ledger line.
     Closed(CalendarSkippedRange),
     /// A worker reported a result for an attempt that the cluster had already given up on. That attempt may have run at the same time as a
     /// later attempt.

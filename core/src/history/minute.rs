@@ -1,4 +1,4 @@
-//! Totals of each minute, for charts of the past.
+//! Counts runs and occurrences per minute. Charts use these totals to show past activity.
 //!
 //! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata). When the first log entry of a later
 //! minute is applied, the totals are moved into a separate record. The leader proposes at least one entry per minute, so a missing record
@@ -31,7 +31,7 @@ pub fn start_of_minute(at: Timestamp) -> Timestamp {
 /// Totals of one minute.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MinuteTotals {
-    /// Number of runs that were assigned to a worker for the first time, as a histogram of how late they were.
+    /// Histogram of how late runs started. A run is counted when it is first assigned to a worker.
     pub started: [u32; LATENESS_BUCKETS],
     /// Runs that finished.
     pub finished: u32,

@@ -15,8 +15,8 @@ use crate::task::OccurrenceOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of records that `list_outcomes` reads, applied separately to span records and range records. If every record is full, the
-/// reply takes half a MiB.
+/// `list_outcomes` reads at most this many span records, and at most this many range records. If every record is full, the reply is half a
+/// MiB in size.
 const LISTED_RECORDS_MAX: usize = 256;
 
 /// Occurrences with the same outcome.

@@ -71,8 +71,8 @@ impl WorkerRequirements {
         self.allows_worker(&session.worker, &session.queues, (&session.labels, session.dedicated), &session.namespaces)
     }
 
-    /// Returns a sort key that ranks a worker for this run, where lower is better. The key consists of the number of preferred labels that
-    /// the worker lacks, and whether the run should avoid this worker.
+    /// Returns a sort key that says how well a worker suits this run. Lower is better. The first value counts the preferred labels that the
+    /// worker lacks. The second value is true if the run should avoid this worker.
     pub fn preference_penalty(&self, worker: &str, labels: &BTreeMap<String, String>) -> (usize, bool) {
         (self.placement.count_missing_preferred(labels), self.avoid.as_deref() == Some(worker))
     }

@@ -104,8 +104,8 @@ pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
     }
 }
 
-/// Computes the run time of a task that leaves the spool or a pause. A one-shot task keeps its time, even if it is past, so that the
-/// missed-run policy applies. A periodic task continues from now.
+/// Computes the next run time of a task that is released from the spool or resumed after a pause. A one-shot task keeps its run time even
+/// if that time has passed, so that the missed-run policy applies. A periodic task continues from now.
 pub fn run_time_on_resume(occurrences: &Occurrences<'_>, now: Timestamp) -> NextRun {
     next_run(occurrences.first_from(now), now)
 }
@@ -151,16 +151,16 @@ pub fn missed_during_pause(status: &TaskStatus, due: &mut Occurrences<'_>, now: 
     missed_before(status, due, now, NoRunReason::Paused(status.pause.as_ref()?.note.clone()))
 }
 
-/// Whether an already due task keeps its stored next run time when its name or its schedule's bounds change. The time is kept only if it is
-/// also one of the occurrences in `new`.
+/// Whether a task that is already due keeps its stored next run time after an update. This concerns updates that rename the task or change
+/// the bounds of its schedule. The time is kept only if it is also one of the occurrences in `new`.
 pub fn keeps_due_cursor(
     status: &TaskStatus,
     (stored, spec): (&TaskSpec, &TaskSpec),
     new: &Occurrences<'_>,
     now: Timestamp,
 ) -> bool {
-    // If the old or the new end time lies in the past, the two must be equal. Otherwise the change would add or drop occurrences that are
-    // already due.
+    // A change to the schedule's end time (`until`) matters only if the old or the new value lies in the past. Such a change would add or
+    // drop occurrences that are already due.
     let past_end = |spec: &TaskSpec| spec.bounds.until.filter(|until| *until < now);
     (&spec.schedule, spec.bounds.count, past_end(spec)) == (&stored.schedule, stored.bounds.count, past_end(stored))
         && status.state != TaskState::Spooled
@@ -185,9 +185,11 @@ pub fn due_before_reschedule(
     range.map(|range| DueOccurrences { range, handled })
 }
 
-/// Returns a recurring task's occurrences from its stored next run time up to, but not including, `to`. If the task is limited to a fixed
-/// number of occurrences, counting continues as far as the search budget allows, because missed occurrences count towards that number.
-/// Returns `None` for a task that is still in the spool.
+/// Returns the range and count of the occurrences that a recurring task has missed. The range starts at the task's stored next run time and
+/// ends before `to`. Returns `None` for a task that is still in the spool.
+///
+/// A task may be limited to a fixed number of occurrences, and missed occurrences count towards that limit. For such a task, this function
+/// keeps counting for as long as the search budget allows.
 fn missed_before(
     status: &TaskStatus,
     due: &Occurrences<'_>,
@@ -282,9 +284,11 @@ pub fn plan_backfill(
     Ok(times)
 }
 
-/// Applies the task's limit on its number of occurrences: if the last allowed occurrence is already due, `due` is cut off after that
-/// occurrence. A single `Fire` command can count only a limited number of occurrences exactly. Returns the time up to which it can do so,
-/// exclusive.
+/// Enforces the task's `count`, its maximum number of occurrences. If the last allowed occurrence is already due, all later occurrences are
+/// removed from `due`.
+///
+/// Returns the exclusive end of the time range that one `Fire` command may cover. The range is limited because one command can keep an
+/// exact tally of only so many occurrences.
 fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timestamp, now: Timestamp) -> Timestamp {
     let after_now = now.plus_millis(1);
     let Some(count) = status.bounds.count else {
@@ -295,7 +299,7 @@ fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timest
     for _ in 1..left.min(MISSED_COUNT_MAX) {
         match due.next_after_or_mark_incomplete(last, now) {
             NextOccurrence::At(at) if at <= now => last = at,
-            // The due occurrences do not use up the task's `count` limit.
+            // No more occurrences are due, so the task does not reach its `count` limit yet.
             _ => return after_now,
         }
     }
@@ -325,14 +329,14 @@ fn fire_item_without_runs(
     }
 }
 
-/// Decides which of a task's due occurrences run and which are missed, and computes the task's new next run time. Returns `None` if no
+/// Decides which of a task's due occurrences run and which are missed, and computes when the task runs next. Returns `None` if no
 /// occurrence is due.
 ///
 /// An occurrence runs if it is less than [`MISSED_THRESHOLD_MS`] late. For older occurrences, the task's missed-run policy decides. That
 /// policy ignores occurrences at which a calendar is closed.
 ///
-/// If more occurrences are due than fit into one `Fire` command, the new next run time is already due, and the caller must call this
-/// function again. A `Fire` also stops wherever a calendar closes or opens, so that the ranges it records have no gaps.
+/// If more occurrences are due than fit into one `Fire` command, the task stays due, and the caller must call this function again. The time
+/// range that one `Fire` covers also ends where a calendar closes or opens, so that each recorded range holds only consecutive occurrences.
 pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<FireItem> {
     let cursor = next_run_time_if_due(status, now)?;
     if status.kind != ScheduleKind::Periodic {
@@ -350,9 +354,9 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
     item
 }
 
-/// Returns the time that [`plan_fire`] should treat as the current time for a due task. This is earlier than `now` if the task has waited
-/// long behind other due tasks, which the leader began firing at `firing_since`. Such a wait must not make an occurrence count as missed.
-/// The task's own deadlines still apply.
+/// Returns the time that [`plan_fire`] should treat as the current time for a due task. If the task has waited long behind other due tasks,
+/// the result is earlier than `now`, so that the wait does not make an occurrence count as missed. `firing_since` is the time at which the
+/// leader began firing those other tasks. The task's own deadlines still apply.
 pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestamp) -> Timestamp {
     let Some(cursor) = next_run_time_if_due(status, now) else {
         return now;
@@ -380,8 +384,8 @@ fn next_run_time_if_due(status: &TaskStatus, now: Timestamp) -> Option<Timestamp
     }
 }
 
-/// Decides whether to create a run for one occurrence: the task's stored next run time. Used if the task has no further occurrences, or if
-/// they cannot be computed right now. Any later occurrences are handled once `next` is due.
+/// Decides whether to create a run for the occurrence at the task's stored next run time. This function is used if the task has no later
+/// occurrences, or if the later occurrences cannot be computed right now. In the second case, they are handled once `next` is due.
 pub fn plan_single_occurrence(
     id: TaskId,
     status: &TaskStatus,
@@ -409,8 +413,8 @@ pub fn plan_single_occurrence(
 
 /// Returns the reason why the due occurrence `at` must not run, if any. Reasons that depend on other occurrences are not checked here.
 fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Option<NoRunReason> {
-    // Ignore `fail_reason` while `to_follow` is not empty, because a downstream task must first run once for each upstream run listed
-    // there.
+    // `to_follow` lists the upstream runs for which this task still has to run. The task must not fail before it has handled all of them,
+    // so ignore `fail_reason` until the list is empty.
     let has_runs_to_follow = status.kind == ScheduleKind::Chained && !status.to_follow.is_empty();
     if let Some(reason) = status.fail_reason.as_ref().filter(|_| !has_runs_to_follow) {
         return Some(reason.clone());
@@ -428,7 +432,8 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
     grace_ms.is_none_or(|grace_ms| late_ms > grace_ms).then_some(NoRunReason::Late { late_ms, grace_ms })
 }
 
-/// Builds a `FireItem` that skips the due occurrences within one closed interval of a calendar.
+/// Builds a `FireItem` that skips due occurrences because a calendar is closed. The item covers only one period in which the calendar is
+/// closed.
 fn plan_calendar_skipped_range(
     id: TaskId,
     status: &TaskStatus,
@@ -452,8 +457,8 @@ fn plan_calendar_skipped_range(
     Some(item)
 }
 
-/// Decides which occurrences run and which are missed, starting at `cursor`. All calendars are open at that time. Stops before `end` or
-/// when a calendar closes, whichever comes first.
+/// Decides which occurrences run and which are missed. Planning starts at the time `cursor`, at which all calendars must be open. It stops
+/// before `end` or when a calendar closes, whichever comes first.
 fn plan_open_range(
     id: TaskId,
     status: &TaskStatus,
@@ -525,13 +530,14 @@ fn decide_overdue_occurrences(
     }
     let (mut runs, reason) = select_late_runs(policy, due, cursor, fresh_from, now);
     let missed_to = runs.first().copied().unwrap_or(fresh_from).min(end);
-    // The policy has selected runs from all due occurrences. Drop the runs at or after `end`, because a later `FireItem` handles them.
+    // `select_late_runs` has chosen among all due occurrences, without regard to `end`. Drop the runs at or after `end`, because a later
+    // `FireItem` handles them.
     runs.retain(|at| *at < end);
     let last = due.latest_in(cursor, missed_to);
     let mut missed = last.map(|last| MissedOccurrences { last, to: missed_to, reason });
     if runs.is_empty() && missed.is_none() {
-        // Record `cursor` as missed, because it is no longer an occurrence. New time zone data or a new release has changed the schedule
-        // since `cursor` was computed.
+        // The time `cursor` is no longer an occurrence of the schedule, so record it as missed. This happens if new time zone data or a new
+        // release has changed the schedule's times since `cursor` was computed.
         missed =
             Some(MissedOccurrences { last: cursor, to: cursor.plus_millis(1), reason: NoRunReason::NoLongerScheduled });
     }

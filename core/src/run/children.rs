@@ -1,7 +1,7 @@
 //! Support for tasks that run on every worker. Such a task's *parent* run has one *child* run for each suitable worker.
 //!
-//! The task lists only the parent. A child is an ordinary run that only one specific worker may take. A parent's children have consecutive
-//! run numbers, in the order of their workers' names, and are deleted together with the parent.
+//! Only the parent appears in the task's lists of runs. A child is an ordinary run that only one specific worker may take. A parent's
+//! children have consecutive run numbers, in the order of their workers' names, and are deleted together with the parent.
 
 use crate::ids::{RunId, TaskId};
 use crate::run::{Run, RunState};

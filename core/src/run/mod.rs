@@ -34,9 +34,9 @@ pub const PARENT_CLASS: u64 = u64::MAX;
 pub enum RunOrigin {
     /// The task's schedule created the run.
     Scheduled,
-    /// A manual trigger created the run. Each request is carried out at most once.
+    /// A manual trigger created the run. The value is the key of the trigger request, which is carried out at most once.
     Manual(Option<RequestKey>),
-    /// A backfill of past occurrences created the run. Each request is carried out at most once.
+    /// A backfill of past occurrences created the run. The value is the key of the backfill request, which is carried out at most once.
     Backfill(Option<RequestKey>),
     /// The missed-run policy created the run to make up for a scheduled occurrence that could not start in time.
     CatchUp,
@@ -88,7 +88,7 @@ pub struct Attempt {
     /// Length of the worker's journal when the cluster permitted the attempt to start. The length includes the journal record for that
     /// start. It is 0 if no permission was given.
     pub journal_length: u64,
-    /// Whether the attempt was assigned to a worker that had no free slot, so that the attempt first waits on that worker.
+    /// Whether the attempt was assigned to a worker that had no free slot. Such an attempt waits on that worker until a slot is free.
     pub is_prefetched: bool,
     /// Whether the worker has reported that the attempt ended, even if the reported outcome is unknown.
     pub is_reported: bool,
@@ -227,7 +227,7 @@ pub enum Verdict {
     Abandoned {
         /// Explanation for operators.
         reason: String,
-        /// Whether the worker was shut down on purpose. If so, the run does not count this as a lost worker.
+        /// Whether the worker was shut down on purpose. A deliberate shutdown does not add to the run's count of lost workers.
         stopping: bool,
     },
     /// Outcome unknown: the worker crashed or was killed during the run, and has restarted.
@@ -252,7 +252,7 @@ pub enum Verdict {
 /// its task's `needs` policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Need {
-    /// Id of the upstream task, or 0 if no task had the name given in the policy.
+    /// Id of the upstream task, or 0 if the name in the `needs` policy matched no task.
     pub task: TaskId,
     /// Scheduled time of the upstream occurrence. `None` until the leader has computed it.
     pub at: Option<Timestamp>,
@@ -282,17 +282,17 @@ pub struct Run {
     pub inputs: Vec<(String, Vec<u8>)>,
     /// Current state.
     pub state: RunState,
-    /// Reason why the cluster has asked the worker to stop the run. It is set only until the worker has stopped the run.
+    /// Reason why the cluster has asked the worker to stop the run. The field is cleared once the worker has stopped the run.
     pub stopping: Option<StopReason>,
     /// Whether this ready run has given up its slot in its concurrency group, because no worker could take the run. The group must have a
     /// free slot again before the run can be assigned.
     pub has_left_group: bool,
     /// Number of tries.
     pub tries: u32,
-    /// Number of tries before the last retry by an operator, if there was one.
+    /// Number of tries that the run had used when an operator last retried it. `None` if no operator has retried the run.
     pub tries_before: Option<u32>,
-    /// Set for an at-most-once run if an earlier attempt may already have started the action. The value is the number of that attempt's
-    /// try. Further attempts for the same try only reattach to the action and never start it again.
+    /// Set if an attempt of an at-most-once run may already have started the action. The value says which try that attempt belongs to.
+    /// Later attempts of the same try only reattach to the action, and never start it again.
     pub reattach_try: Option<u32>,
     /// Number of workers lost during the run.
     pub losses: u32,
@@ -302,7 +302,7 @@ pub struct Run {
     pub attempts: Vec<Attempt>,
     /// Time of the first assignment, according to the leader's clock.
     pub assigned_at: Option<Timestamp>,
-    /// Start of the newest attempt, by its worker's clock; absent until it is reported.
+    /// Start time of the newest attempt, according to the worker's clock. Absent until the worker reports the time.
     pub started_at: Option<Timestamp>,
     /// How long the newest attempt ran, by its worker's clock; absent until it is reported.
     pub ran_ms: Option<u64>,
@@ -312,7 +312,7 @@ pub struct Run {
     pub exit_code: Option<i32>,
     /// Why the run is in its state.
     pub reason: RunReason,
-    /// End of the output of the newest attempt; empty until it is reported.
+    /// The last part of the newest attempt's output. Empty until the worker reports the output.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
     /// Number of reports that came with an outdated attempt token. Such a report means that two attempts may have overlapped.
@@ -336,11 +336,11 @@ pub struct Run {
     pub children: Option<Children>,
     /// Occurrences of upstream tasks that must finish before this run can start.
     pub needs: Vec<Need>,
-    /// Scheduled time before jitter was added. It is set when the leader first matches `needs` with upstream occurrences. It is stored
-    /// because it can no longer be computed once the schedule has changed.
+    /// The run's scheduled time before jitter was added. The run stores this time because it cannot be recomputed after the schedule has
+    /// changed. The field is set when the leader first works out which upstream occurrences the run needs.
     pub time_before_jitter: Option<Timestamp>,
-    /// Whether this delayed backfill run has given up its turn among the task's runs, which happens if it was LOST before the delay. If so,
-    /// it must wait for a new turn when the delay ends.
+    /// Whether this backfill run must queue behind the task's other runs again when its delay ends. Backfill runs take turns, and a run
+    /// loses its turn if it was LOST before the delay.
     pub has_lost_turn: bool,
     /// Time at which the group's rate limit allows the next start. It is set on the group's first blocked run, and is ignored once the run
     /// is no longer blocked.
@@ -391,7 +391,7 @@ impl Run {
         }
     }
 
-    /// Whether the run stands for an occurrence of its task. A manual run does not.
+    /// Whether the run stands for an occurrence of its task. Returns `false` only for a manual run.
     pub fn has_occurrence(&self) -> bool {
         !matches!(self.origin, RunOrigin::Manual(_))
     }
@@ -402,7 +402,8 @@ impl Run {
         self.attempts_count as usize > self.attempts.iter().filter(is_refused).count() || self.children.is_some()
     }
 
-    /// Decrements `losses` if the expired attempt `token` was counted there. Called when the attempt's worker turns out to be alive.
+    /// Decrements `losses` if the attempt `token` has expired and was counted as a loss. This is called when the attempt's worker turns out
+    /// to be alive.
     pub(crate) fn take_back_loss(&mut self, token: AttemptToken) {
         let was_counted = |attempt: &Attempt| attempt.token == token && attempt.has_expired() && !attempt.is_prefetched;
         self.losses = self.losses.saturating_sub(self.attempts.iter().any(was_counted).into());
@@ -434,7 +435,7 @@ impl Run {
     }
 
     /// Whether the run gives up its slot in its concurrency group while no worker matches its labels and queue. A rate-limited run keeps
-    /// its slot, because otherwise the whole backlog would become ready and start as soon as a worker connects.
+    /// its slot. Without this exception, the group's whole backlog would become ready and start as soon as a worker connects.
     pub fn is_selective_in_group(&self) -> bool {
         let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
         let has_only_limit = self.policy.group.is_some() && self.policy.rate.is_none();
@@ -466,17 +467,18 @@ impl Run {
     }
 
     /// Whether the run is waiting for a delay that was computed before the cluster's time was set back to `now`. Always true for a run that
-    /// waits for a rate limit timer, because that timer may also date from before the change.
+    /// waits for a rate limit timer, because that timer may also date from before the clock reset.
     pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
         matches!(self.state, RunState::Pending(Delayed { .. })) && last.is_some_and(|attempt| attempt.assigned_at > now)
             || self.state == RunState::Pending(Blocked) && self.rate_timer.is_some()
     }
 
-    /// Whether the run may be assigned to a worker that has no free slot, and wait there.
+    /// Whether the run may be prefetched. A prefetched run is assigned to a worker that has no free slot, and waits on that worker.
     ///
-    /// The cluster does not learn when a prefetched attempt starts, so losing its worker does not count against the run. Only first
-    /// attempts are prefetched, so a run that crashes its workers still reaches the limit on lost workers.
+    /// The cluster does not learn when a prefetched attempt starts, so losing the worker of such an attempt does not count towards the
+    /// run's limit on lost workers. A run that keeps crashing its workers still reaches that limit, because only first attempts are
+    /// prefetched.
     ///
     /// Some runs are never prefetched. A run in a group would block the group while it waits, an at-most-once run could become LOST without
     /// having started, and a run with an expiry time could start too late.
@@ -502,8 +504,8 @@ impl Run {
         bad.then_some(last.worker.as_str())
     }
 
-    /// Returns the partition of the ready list to which the run belongs. The list is partitioned so that runs that no worker can take do
-    /// not block other runs.
+    /// Returns the partition of the ready list to which the run belongs. Without partitions, a run that has no suitable worker would block
+    /// the runs behind it.
     ///
     /// The value is 0 if any worker can take the run, and otherwise a hash of the run's worker requirements. A namespace other than
     /// `default` counts as a requirement, because workers can be limited to certain namespaces.

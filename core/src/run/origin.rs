@@ -25,8 +25,8 @@ impl RunOrigin {
         Rules { yields, is_sequential, waits_for_resume, is_current }
     }
 
-    /// Whether the run lets the task's *regular* (non-backfill) runs go first. The overlap policy never skips or replaces a yielding run.
-    /// It also never skips or replaces another run because of a yielding run.
+    /// Whether the run *yields*, which means that the task's regular (non-backfill) runs go first. The overlap policy never skips or
+    /// replaces a yielding run, and a yielding run never causes another run to be skipped or replaced.
     pub fn yields(&self) -> bool {
         self.rules().yields
     }
@@ -36,14 +36,14 @@ impl RunOrigin {
         self.rules().is_sequential
     }
 
-    /// Whether a run that becomes due while its task is paused starts when the pause ends. If not, the run is dropped, and the task's
-    /// ledger records that.
+    /// Decides what happens if the run becomes due while its task is paused. If true, the run waits until the task is resumed. If false,
+    /// the run is dropped, and the task's ledger records that.
     pub fn waits_for_resume(&self) -> bool {
         self.rules().waits_for_resume
     }
 
-    /// Whether the run reflects the task's current condition. A run that backfills a past occurrence does not. Health tracking and
-    /// retention use this.
+    /// Whether the run reflects the task's current condition. This is false for a run that backfills a past occurrence. Health tracking and
+    /// retention use this property.
     pub fn is_current(&self) -> bool {
         self.rules().is_current
     }

@@ -1,7 +1,7 @@
 //! Application queues and their counters. A *job* is a one-shot task in an application queue.
 //!
-//! A queue is only a name on tasks and workers, so nobody creates or deletes it. `apply` keeps counters for each queue, so that listing
-//! queues reads no jobs. This module also decides how to isolate a job that may be killing its workers.
+//! A queue is only a name that tasks and workers refer to, so nobody creates or deletes it. `apply` keeps counters for each queue, so that
+//! queues can be listed without reading their jobs. This module also decides how to isolate a job that may be killing its workers.
 
 use crate::hash::identity_hash;
 use crate::ids::TaskId;
@@ -24,7 +24,7 @@ pub enum QueueColumn {
     Waiting,
     /// Runs that are assigned to a worker.
     Running,
-    /// Jobs that have failed or were missed, until they are retried, dismissed or deleted.
+    /// Jobs that have failed or were missed. They are counted here until they are retried, dismissed or deleted.
     Failed,
 }
 
@@ -53,8 +53,8 @@ pub fn storable_result(result: Vec<u8>) -> Vec<u8> {
 /// crashes, so without isolation it is unclear whether the run caused the crashes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Isolation {
-    /// The run is assigned to a worker that has no other run suspected of causing crashes. So unless this run is itself the cause, it can
-    /// finish there. The worker keeps using all its slots.
+    /// The run is assigned to a worker that has no other suspect run. So the run can finish, unless it is the one that causes the crashes.
+    /// The worker keeps using all its slots.
     Apart,
     /// The run has a worker to itself: the worker first finishes its other runs, and takes no new runs. This is used for the run's last
     /// attempt, so that the run cannot fail because of another run.
@@ -93,12 +93,13 @@ impl Run {
             || task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow
     }
 
-    /// Returns the id of the waiting *line* in which the run waits for a worker slot. The id is a hash of the run's application queue.
+    /// Runs that wait for a worker slot in the same application queue form a *line*. Returns the id of this run's line, which is a hash of
+    /// the queue's key.
     pub fn queue_line(&self) -> Option<u64> {
         Some(identity_hash(&Key::Queue(&self.namespace, self.application_queue()?).encode()))
     }
 
-    /// Returns the id of the waiting line in which the run waits for capacity in its group. The id is a hash of the group's key.
+    /// Runs that wait for capacity in the same group form a *line*. Returns the id of this run's line, which is a hash of the group's key.
     pub fn group_line(&self) -> Option<u64> {
         Some(identity_hash(&Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode()))
     }

@@ -56,12 +56,12 @@ pub struct StartLog {
 struct Starts {
     last: Timestamp,
     count: u64,
-    /// Window length of the rate limit that applied when these runs started. The entry is removed once its age reaches this length.
+    /// Length of the rate limit's window at the time when these runs started. The entry is removed once it reaches this age.
     window_ms: i64,
 }
 
 impl StartLog {
-    /// Removes the entries that are outside their window, and the `hold` if it is over.
+    /// Removes the entries that are at least one window old. Also clears `hold` if it has expired.
     ///
     /// An entry can lie in the future if the clock was set back. Such an entry is kept if it is less than one window ahead. This way, a
     /// small clock correction does not reset a monthly quota, and a large correction does not block runs for long.
@@ -102,7 +102,7 @@ impl StartLog {
         }
     }
 
-    /// Prevents runs from starting during the next `delay_ms`. If they are already blocked for longer, the later end time is kept.
+    /// Prevents runs from starting during the next `delay_ms`. If an existing hold ends later, its end time is kept.
     pub fn hold(&mut self, now: Timestamp, delay_ms: u64) {
         let until = now.plus_millis(i64::try_from(delay_ms).unwrap_or(i64::MAX).min(WINDOW_MS_MAX));
         self.hold = Some((now, until.max(self.held_until().unwrap_or(now))));

@@ -174,7 +174,7 @@ pub enum NeedProgress {
     NoOccurrence,
     /// The occurrence at this time has no run.
     NoRun(Timestamp),
-    /// The occurrence at this time has finished, and its run is deleted.
+    /// The occurrence at this time has finished, and its run has since been deleted.
     Finished(Timestamp),
     /// The occurrence has a run, which the fields describe.
     Run { number: u64, state: RunState, ended_at: Option<Timestamp> },
@@ -196,7 +196,7 @@ pub enum NoRunReason {
     Closed(String),
     /// The task did not start by this deadline.
     Expired(Timestamp),
-    /// A single occurrence was too late. `grace_ms` is absent under the missed-run policy `skip`.
+    /// A single occurrence was too late. `grace_ms` is `None` if the task's missed-run policy is `skip`.
     Late { late_ms: u64, grace_ms: Option<u64> },
     /// Several occurrences were late by more than the grace period.
     BeyondGrace,
@@ -224,7 +224,7 @@ pub enum NoRunReason {
     UpstreamEnded(String, TaskState),
     /// All upstream tasks had ended before this task began to wait.
     AllUpstreamEnded,
-    /// No run was created for the given upstream run, because the task already had the maximum backlog of upstream runs to follow.
+    /// The given upstream run did not trigger a run of this task, because the task's backlog of upstream runs was already full.
     UpstreamBacklog(RunId),
     /// The results of the upstream tasks exceed the size limit for inputs. The value is their total size in bytes.
     InputsTooLarge(u64),

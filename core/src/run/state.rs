@@ -1,7 +1,7 @@
 //! The states of a run.
 //!
-//! All runs that have yet to start share one state, and a [`WaitReason`] says what holds them up. If a new feature makes runs wait, it adds
-//! a reason instead of a state. Code can therefore check whether a run has started without knowing about that feature.
+//! All runs that have yet to start share one state, and a [`WaitReason`] says what holds them up. A new feature that makes runs wait adds a
+//! reason instead of a state. Existing checks for whether a run has started therefore need no change.
 
 use crate::ids::{AttemptToken, SessionId};
 use crate::time::Timestamp;
@@ -92,7 +92,7 @@ impl RunState {
         self == Self::Pending(WaitReason::Ready)
     }
 
-    /// Whether the run waits for an attempt, for any reason.
+    /// Whether the run is waiting for its first or next attempt, regardless of the reason for the wait.
     pub fn is_pending(self) -> bool {
         matches!(self, Self::Pending(_))
     }
@@ -143,7 +143,7 @@ impl LostRunOutcome {
     }
 }
 
-/// Ended runs are listed in one of two indexes, depending on their outcome. This type names the index.
+/// Selects one of the two indexes of ended runs. A run's outcome determines which index lists the run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum RunOutcome {

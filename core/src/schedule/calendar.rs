@@ -122,7 +122,7 @@ impl WallClockRule {
         if day < first {
             return 0;
         }
-        // This counts the days of at most one period, because the search never evaluates a period that ends before `from`.
+        // The range from `first` to `day` is at most one period long, because the search never evaluates a period that ends before `from`.
         let whole = self.days.count(first, day) * self.times.len();
         if self.days.contains(day) { whole + self.times.count_before(from.rem_euclid(DAY_S)) } else { whole }
     }
@@ -133,7 +133,8 @@ impl WallClockRule {
         (self.period.start(number), self.period.start(number + 1))
     }
 
-    /// Returns the first selected day at or after `day`, skipping the periods that the rule's interval leaves out.
+    /// Returns the first selected day at or after `day`, taking the rule's interval into account. For example, a weekly rule with an
+    /// interval of 2 skips every other week.
     fn next_day(&self, mut day: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let last = self.end.div_euclid(DAY_S).min(civil::LAST_DAY);
         loop {

@@ -19,7 +19,7 @@ const CHANGES_MAX: usize = 64;
 pub struct ClockChange {
     /// Time of the clock change.
     pub at: Timestamp,
-    /// True if the clock jumps forward and skips local times. False if it goes back, so that local times occur twice.
+    /// True if the clock jumps forward and skips local times. False if the clock goes back and repeats local times.
     pub gap: bool,
     /// Time at which the first affected occurrence runs, or `None` if that occurrence is dropped.
     pub runs_at: Option<Timestamp>,

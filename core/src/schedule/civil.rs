@@ -28,7 +28,7 @@ pub(super) fn is_leap(year: i64) -> bool {
     (year % 4 == 0 && year % 100 != 0) || year % 400 == 0
 }
 
-/// Returns the first day of each month within a year; the last entry is the length of the year.
+/// Returns the day of the year on which each month starts. A 13th entry holds the number of days in the year.
 pub(super) fn month_starts(leap: bool) -> &'static [u16; 13] {
     &MONTH_STARTS[usize::from(leap)]
 }

@@ -25,12 +25,12 @@ pub(crate) fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
     joined
 }
 
-/// A compiled calendar: its closed times as instants.
+/// A compiled calendar, which lists the time intervals in which the calendar is closed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClosedTimes(pub(crate) Vec<Interval>);
 
 impl ClosedTimes {
-    /// Returns the closed interval that contains an instant.
+    /// If the calendar is closed at the time `at`, returns the interval that contains this time.
     pub fn closed_interval_at(&self, at: Timestamp) -> Option<Interval> {
         let after = self.0.partition_point(|interval| interval.from <= at);
         let last = self.0.get(after.checked_sub(1)?)?;
@@ -73,7 +73,7 @@ impl Calendars {
         self.named.iter().filter_map(|(name, closed)| Some((name.as_str(), closed.0.last()?.to)))
     }
 
-    /// Returns the name of the first calendar that is closed at `at`, and the closed interval that contains `at`.
+    /// Finds the first calendar that is closed at the time `at`. Returns the calendar's name, and its interval that contains this time.
     pub fn closed_interval_at(&self, at: Timestamp) -> Option<(&str, Interval)> {
         self.named.iter().find_map(|(name, closed)| Some((name.as_str(), closed.closed_interval_at(at)?)))
     }

@@ -146,7 +146,7 @@ const MONTH_DAY: Field = Field {
     name: "day",
     least: 1,
     most: 31,
-    // The hash placeholder `H` chooses the 28th at the latest, so that the chosen day exists in every month.
+    // The hash placeholder `H` only chooses days up to 28, because these days exist in every month.
     hash_most: 28,
     names: &[],
     example: "1 to 31, L, L-3, LW, L-3W or 15W, for example 1,15",
@@ -281,9 +281,9 @@ fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
     Ok(Some(years))
 }
 
-/// Whether the day-of-month or weekday field allows all days, so that only the other of the two fields restricts the days. A step such as
-/// `*/2` does not count as a wildcard: it selects every odd day, whatever the weekday field says. Most schedulers do the same, but Vixie
-/// cron does not.
+/// Whether `text`, a day-of-month or weekday field, is a wildcard. If one of these two fields is a wildcard, the other field alone selects
+/// the days. A step such as `*/2` is not a wildcard: it selects every odd day, whatever the weekday field says. Most schedulers treat steps
+/// this way, but Vixie cron does not.
 fn is_wildcard(text: &str) -> bool {
     matches!(text, "*" | "?" | "*/1" | "?/1")
 }
@@ -319,7 +319,8 @@ pub(super) struct MonthDays {
     pub(super) back: u32,
     /// Bit d selects the working day nearest to day d. For example, `15W` sets bit 15.
     pub(super) nearest: u32,
-    /// Like `back`, but each bit selects the nearest working day. `LW` sets bit 0, and `L-3W` sets bit 3.
+    /// Bit n counts n days back from the last day of the month, and selects the working day nearest to that day. `LW` sets bit 0, and
+    /// `L-3W` sets bit 3.
     pub(super) nearest_back: u32,
 }
 

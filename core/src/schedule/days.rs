@@ -43,7 +43,8 @@ impl DaySet {
         self.0[day as usize / 64] & (1 << (day % 64)) != 0
     }
 
-    /// Returns the nth day in the set that is at or after `from`. `number` is zero-based.
+    /// Looks at the days in the set that are at or after `from`, and returns the day at index `number` among them. Index 0 is the first
+    /// such day.
     fn nth_day_from(&self, from: i64, number: u64) -> Option<i64> {
         let mut left = number;
         for (word, bits) in self.0.iter().enumerate() {
@@ -99,7 +100,7 @@ impl FromIterator<i64> for DaySet {
     }
 }
 
-/// The properties of a year that determine its selected days.
+/// The properties of a year that matter to a schedule rule. A rule selects the same days in all years of the same kind.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct YearKind {
     /// Weekday of 1 January (Monday is 0).
@@ -195,8 +196,8 @@ impl SelectedDaysOfYear {
 }
 
 impl SelectedDays {
-    /// Precomputes the selected days by calling `of_kind` for every kind of year. If `easter` is not empty, a day must also lie at one of
-    /// these offsets from Easter Sunday. The offsets are in days and must not exceed one year.
+    /// Precomputes the selected days by calling `of_kind` for every kind of year. `easter` lists offsets from Easter Sunday, in days, of at
+    /// most one year. If that list is not empty, a day is selected only if it also lies at one of the offsets.
     pub(super) fn new(of_kind: impl Fn(YearKind) -> DaySet, easter: Vec<i16>) -> Self {
         let mut kinds = Box::new([DaySet::default(); YearKind::COUNT]);
         for (index, days) in kinds.iter_mut().enumerate() {

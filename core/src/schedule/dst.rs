@@ -7,10 +7,11 @@ use std::str::FromStr;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum DstPolicy {
     /// If the clock skips a scheduled time, the task runs right after the gap. If the clock repeats a scheduled time, the task runs once.
-    /// This applies to RRULEs with a daily or longer period, and to cron expressions with fixed hours. Other schedules follow elapsed time.
+    /// This policy applies to RRULEs with a daily or longer period, and to cron expressions with fixed hours. Other schedules ignore clock
+    /// changes and count the time that has really passed.
     #[default]
     Shift,
-    /// Like [`Shift`](Self::Shift), but drops skipped times.
+    /// Like [`Shift`](Self::Shift), except that an occurrence does not run if the clock skips its time.
     Skip,
     /// Explicit policies for skipped and for repeated times. Applies to every cron expression, and to RRULEs with a daily or longer period.
     Exactly(SkippedTimePolicy, RepeatedTimePolicy),
@@ -32,7 +33,7 @@ pub enum SkippedTimePolicy {
 pub enum RepeatedTimePolicy {
     /// When a local time occurs twice, the task runs only the first time.
     First,
-    /// The occurrence runs the second time that the clock shows its time.
+    /// When a local time occurs twice, the task runs only the second time.
     Second,
     /// If a clock change repeats the occurrence's local time, the occurrence runs both times.
     Both,
@@ -42,7 +43,7 @@ impl DstPolicy {
     /// Runs whenever the local clock shows a matching time.
     pub const FOLLOW_WALL_CLOCK: DstPolicy = DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both);
 
-    /// All policies, with the words used by API, command line and docs.
+    /// All policies, each with its name as used in the API, the command line and the docs.
     pub const ALL: [(DstPolicy, &str); 11] = [
         (DstPolicy::Shift, "shift"),
         (DstPolicy::Skip, "skip"),

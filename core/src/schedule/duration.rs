@@ -83,7 +83,7 @@ fn parse_scaled_number(number: &str, unit_ms: u64) -> Option<u64> {
     };
     let mut ms = whole.parse::<u64>().ok()?.checked_mul(unit_ms)?;
     if !fraction.is_empty() {
-        // With at most nine digits, the product below fits into 64 bits for every unit.
+        // Allow at most nine digits after the decimal point, so that multiplying them by `unit_ms` cannot overflow 64 bits.
         if fraction.len() > 9 {
             return None;
         }

@@ -2,7 +2,7 @@
 
 /// An invalid schedule.
 ///
-/// Each message names the problem, its place, and what is accepted.
+/// Each message says what is wrong, where in the schedule the mistake is, and what would be accepted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ScheduleError {
     /// A malformed part.
@@ -65,7 +65,7 @@ pub enum ScheduleError {
         /// The reason, if known.
         why: String,
     },
-    /// A search, or the evaluation of COUNT, that exceeded its step limit.
+    /// A search for an occurrence, or the evaluation of COUNT, exceeded its step limit.
     #[error("{form}: {rule:?} is too sparse or too large to evaluate: {why}")]
     TooCostly {
         /// Form of schedule.

@@ -106,7 +106,7 @@ fn describe_dates(how: &str, dates: &[Timestamp]) -> String {
     }
 }
 
-/// Notes which months or years are skipped because they lack a selected day.
+/// Returns a note such as "(months without it are skipped)" if some months or years lack a selected day. Otherwise returns an empty string.
 fn short_months_note(days: u32, months: u16) -> String {
     skipped_period_name(days, months).map_or_else(String::new, |what| format!(" ({what} without it are skipped)"))
 }
@@ -241,7 +241,8 @@ fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
     let mut text = format_interval(parts.interval, unit_name(parts.freq));
     let (minutes, seconds) = (parts.minutes != 0, parts.seconds != 0);
     let at = |unit: &str, mask: u64| format_unit_values(unit, mask);
-    // Rule parts with a smaller unit than the frequency, such as BYMINUTE in an HOURLY rule, give the times within each period.
+    // Collect the rule parts whose unit is smaller than the frequency, such as BYMINUTE in an HOURLY rule. These parts select the times
+    // within each period.
     let finer: &[_] = match parts.freq {
         Frequency::Hourly => &[("minute", parts.minutes), ("second", parts.seconds)],
         Frequency::Minutely => &[("second", parts.seconds)],

@@ -1,4 +1,4 @@
-//! Moves occurrences from days on which a calendar is closed to open days.
+//! Moves an occurrence to an open day if a calendar is closed on its original day.
 //!
 //! For example, a report that is due on the last working day of a month must not fall on a holiday. The occurrence moves to the same time
 //! on the nearest open day before or after it. Such a schedule has at most one occurrence per day, so moving never changes the order of the
@@ -37,8 +37,8 @@ impl OpenDayFinder<'_> {
         open.next().unwrap_or(at)
     }
 
-    /// A calendar can move an occurrence to a later day, so a search for occurrences after `at` must start earlier. Returns the time at
-    /// which to start. No occurrence before that time can be moved past `at`.
+    /// Returns where to start searching for the occurrences after `at`. The result is earlier than `at`, because a calendar can postpone an
+    /// earlier occurrence until after `at`. It is early enough for the search to find all such occurrences.
     pub(super) fn search_start(&self, at: Timestamp) -> Timestamp {
         // Start two days earlier as a margin, because a calendar can be closed for only part of a day.
         self.nearest_open(at, -1).plus_millis(-2 * DAY_S * 1000)

@@ -1,4 +1,5 @@
-//! The RRULE part BYSETPOS, which picks from each period's candidate times by their position.
+//! The RRULE part BYSETPOS, which selects times by their position within a period. For example, in a monthly rule, `BYSETPOS=-1` keeps only
+//! the last matching time of each month.
 
 /// The BYSETPOS values: positions in a period's sorted list of candidate times. 1 is the first candidate, -1 is the last, and 0 is not
 /// allowed. An empty list keeps all candidates.

@@ -1,4 +1,4 @@
-//! A compiled schedule, and the search for its occurrences with bounds, jitter and calendars applied.
+//! Compiles a schedule and searches for its occurrences. The search takes bounds, jitter and calendars into account.
 
 use super::civil::{DAY_S, from_unix_seconds, to_unix_seconds};
 use super::closed::Calendars;
@@ -57,8 +57,7 @@ pub struct Recurrence {
     pub(super) until: Timestamp,
     pub(super) jitter: Option<Jitter>,
     pub(super) on_closed: ClosedTimePolicy,
-    /// If an occurrence falls on a day that is closed in one of these calendars, it is moved to an open day. `None` if occurrences are
-    /// never moved.
+    /// Calendars that move occurrences: an occurrence on a closed day moves to an open day. `None` if occurrences are never moved.
     calendars: Option<Arc<Calendars>>,
 }
 
@@ -164,7 +163,8 @@ impl Recurrence {
         }
     }
 
-    /// Returns the first occurrence after `after`, with jitter applied. Without its jitter, that occurrence may lie before `after`.
+    /// Returns the first run time that is later than `after` once jitter has been added. This includes an occurrence that is scheduled
+    /// before `after` but delayed past it by jitter.
     fn next_jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
         let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
         let nominal = |after| self.next_on_open_day_after(after, budget);
@@ -198,8 +198,8 @@ impl Recurrence {
         };
         let days = OpenDayFinder { zone: &set.zone, dst: set.dst, calendars };
         let is_before = self.on_closed == ClosedTimePolicy::Before;
-        // If occurrences move to a later open day, an occurrence can move past the time `after`. To find it, start the search before the
-        // closed days that surround that time.
+        // The policy may postpone occurrences to the next open day. An occurrence that was scheduled earlier than the time `after` can then
+        // end up later than that time. To find it, move the start of the search back past any adjacent closed days.
         let mut from = if is_before { after } else { days.search_start(after) };
         loop {
             let next = self.next_unadjusted_after(from, budget);
@@ -221,7 +221,8 @@ impl Recurrence {
         let day = |at: Timestamp| set.zone.to_local(to_unix_seconds(at)).div_euclid(DAY_S);
         let mut next = self.next_unadjusted_after(from, &budget);
         let mut last = None;
-        // Check 14 occurrences, which is two weeks of a daily schedule, because a rule can have different times on different weekdays.
+        // Checking one day is not enough, because a rule can have different times on different weekdays. So check 14 occurrences, which
+        // covers two weeks of a daily schedule.
         for _ in 0..14 {
             let NextOccurrence::At(at) = next else { break };
             if last == Some(day(at)) {
@@ -298,8 +299,7 @@ impl Recurrence {
         (0..most).zip(occurrences).take_while(|(_, at)| *at < to).count() as u64
     }
 
-    /// Returns the last occurrence at or after `from` and before `to`. It uses bisection, which takes about forty searches for a next
-    /// occurrence.
+    /// Returns the last occurrence at or after `from` and before `to`. The search uses bisection, and calls `next_after` about forty times.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
         find_last_occurrence(|after| self.next_after(after), from, to)
     }

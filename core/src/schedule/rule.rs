@@ -51,8 +51,8 @@ impl Rule {
             Some(Until::Instant(until)) => until,
             Some(Until::Local(until)) => {
                 let policy = match dst {
-                    // Use the latest instant that the local UNTIL can mean. A generous bound is safe, because the wall-clock rule also
-                    // checks the exact local end time.
+                    // Around a clock change, the local UNTIL time can map to more than one instant. Use the latest one. It does no harm if
+                    // this bound is too late, because the wall-clock rule also checks the exact local end time.
                     DstPolicy::Exactly(..) if on_wall_clock => {
                         DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second)
                     }
@@ -144,8 +144,8 @@ impl Rule {
             let mut next = |local: i64| match calendar.next_occurrence(local, steps) {
                 Ok(found) => Ok(Some(found)),
                 Err(SearchError::End) => Ok(None),
-                // `until` is a local time. Subtract a day to get an instant from which a later search can resume without missing anything,
-                // because no UTC offset exceeds a day.
+                // `until` is a local time, but a later search needs a UTC instant to resume from. No UTC offset exceeds a day, so
+                // subtracting one day ensures that the later search misses nothing.
                 Err(SearchError::Budget { until }) if !zone.is_utc() => {
                     Err(SearchError::Budget { until: (until - DAY_S).max(from - 1) })
                 }
@@ -167,14 +167,16 @@ impl Rule {
                 return not_after(found, self.end);
             }
             let (change, offset) = stretch.end.ok_or(SearchError::End)?;
-            // Continue the search one day before the next matching local time. This skips all clock changes up to that point.
+            // Jump ahead to one day before the next matching local time, and continue the search from there. This skips all clock changes
+            // in between.
             let local = next(change + stretch.offset.min(offset))?.ok_or(SearchError::End)?;
             from = change.max(local - DAY_S);
             steps.consume(ZONE_LOOKUP_STEPS, from - 1)?;
         }
     }
 
-    /// Rejects a rule that never occurs. Known causes are checked before a search is tried, because they give a more precise error message.
+    /// Rejects a rule that never occurs. It first checks for known mistakes, such as 30 February, to give a precise error message. Only
+    /// then does it search for an occurrence.
     fn reject_impossible_rule(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         let (days, keeps_none, misses) = match &self.engine {
             RuleKind::Wall(calendar) => (&calendar.days, calendar.bysetpos_excludes_all(), false),
@@ -258,8 +260,9 @@ fn compile_days(parts: &RruleParts) -> SelectedDays {
     SelectedDays::new(|kind| yearly::matching_days(parts, kind), parts.easter.clone())
 }
 
-/// Returns the rule's selected days, restricted to the weekday on which the rule starts. Used if the interval is a whole number of weeks,
-/// because such a rule never reaches another weekday. The restriction reveals contradictory rules and shortens searches.
+/// Returns the rule's selected days, restricted to the weekday on which the rule starts. This function is for rules whose interval is a
+/// whole number of weeks, because such rules never reach another weekday. The restriction reveals contradictory rules and shortens
+/// searches.
 fn days_on_weekday(parts: &RruleParts, local: i64) -> SelectedDays {
     let weekday = super::civil::weekday_from_day(local.div_euclid(DAY_S));
     let on_it = RruleParts { weekdays: 1 << weekday, ..RruleParts::with_freq(Frequency::Daily) };
@@ -290,9 +293,9 @@ fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
     }
 }
 
-/// Compiles an HOURLY, MINUTELY or SECONDLY rule. If the rule omits minutes or seconds, its occurrences are counted from the start in
-/// elapsed time. For example, an hourly rule without BYMINUTE and BYSECOND occurs every 3600 seconds, even if the zone's offset changes by
-/// part of an hour.
+/// Compiles an HOURLY, MINUTELY or SECONDLY rule. If the rule omits minutes or seconds, it repeats after a fixed amount of elapsed time,
+/// measured from the rule's start. For example, an hourly rule without BYMINUTE and BYSECOND occurs every 3600 seconds, even if the zone's
+/// offset changes by part of an hour.
 fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone) -> AbsoluteRule {
     let hours = if parts.hours != 0 { parts.hours } else { ALL_HOURS };
     let all = |mask: u64| if mask != 0 { mask } else { ALL_MINUTES_OR_SECONDS };

@@ -11,8 +11,8 @@ pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;
 const FEBRUARY: u16 = 1 << 2;
 /// April, June, September and November.
 const MONTHS_WITH_30_DAYS: u16 = 1 << 4 | 1 << 6 | 1 << 9 | 1 << 11;
-/// The warning about skipped months applies only to rules that select at most this many days per month. A rule with more days uses a step
-/// like `*/2`, so nobody expects it to run on day 31 of every month.
+/// The warning about skipped months applies only to rules that select at most this many days per month. A rule with more days typically
+/// uses a step like `*/2`, and nobody expects such a rule to run on day 31 of every month.
 const SELECTED_DAYS_MAX: u32 = 4;
 
 /// Checks whether a rule selects a day that some months lack, and returns the word for what is skipped: `"years"` for a rule on 29

@@ -12,7 +12,7 @@ use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::times::TimesOfDay;
 use super::zone::Zone;
 
-/// Steps charged for finding the zone's next offset change. Evaluating a day costs one step.
+/// Cost of finding the zone's next offset change, in steps of the search budget. For comparison, evaluating one day costs one step.
 const OFFSET_PERIOD_STEP_COST: u32 = 40;
 
 /// Maximum number of time slots that `never_reaches_selected_weekdays` examines when a rule is compiled.
@@ -43,7 +43,7 @@ pub(super) struct AbsoluteRule {
     pub(super) days: SelectedDays,
     /// The time slots of a day that the rule allows. Each slot is identified by its start time.
     filter: TimesOfDay,
-    /// When the rule occurs within each selected slot (an hour, minute or second), in seconds from the start of the slot.
+    /// Times at which the rule occurs within each selected slot (an hour, minute or second), in seconds from the start of the slot.
     expand: TimesOfDay,
     positions: BySetPositions,
     /// Start of the rule's first time slot (an hour, minute or second), in absolute time.
@@ -61,7 +61,7 @@ struct LocalTimeRange {
 }
 
 impl AbsoluteRule {
-    /// Returns a rule that starts at `start` in absolute time; `local_start` is the local time at that instant.
+    /// Creates a rule that starts at the instant `start`. `local_start` is the local time at that instant.
     pub(super) fn new(
         unit: SlotLength,
         interval: i64,
@@ -145,8 +145,8 @@ impl AbsoluteRule {
 
     /// Whether the rule can never occur in UTC, because its INTERVAL always steps over the times of day and weekdays that the rule allows.
     ///
-    /// It is enough to check the reachable times within one week, because they repeat. If even that takes too many steps, this returns
-    /// false, and the caller finds out with a normal search.
+    /// Checking one week is enough, because the INTERVAL lands on times of the week in a repeating pattern. If the check would take too
+    /// many steps, this function returns false, and the caller uses a normal search to find out whether the rule occurs.
     pub(super) fn never_reaches_selected_weekdays(&self) -> bool {
         let per_day = self.grid.slots;
         let divisor = gcd(self.grid.interval, 7 * per_day);
@@ -254,8 +254,9 @@ impl AbsoluteRule {
         };
         let per_slot = self.positions.count(self.expand.len());
         let per_day = passing(0) * per_slot;
-        // Count the first day separately, because the rule may start in the middle of it. Search for the occurrences in the slot (hour,
-        // minute or second) in which the rule starts. Each later slot is complete, so its occurrences can be counted by multiplication.
+        // Count the first day separately, because the rule may start partway through that day. The rule's first slot (hour, minute or
+        // second) may be incomplete too, so find its occurrences one by one. All later slots are complete, so count their occurrences by
+        // multiplication.
         let mut day = self.start.div_euclid(DAY_S);
         let mut counted = 0;
         if self.days.contains(day) {
@@ -289,16 +290,17 @@ impl AbsoluteRule {
     }
 }
 
-/// Chooses how to search for a rule's next time slot (an hour, minute or second of the day). If the rule allows at most this many slots per
-/// day, the search computes the distance to each of them. If it allows more, simply stepping by the rule's INTERVAL finds a match quickly.
+/// Threshold between two ways to find a rule's next time slot (an hour, minute or second of the day). If the rule allows at most this many
+/// slots per day, the search computes the distance to each slot. With more slots, the search simply advances in steps of the rule's
+/// INTERVAL, which finds a match quickly.
 const ENUMERATED_FILTER_SLOTS_MAX: u64 = 32;
 
 /// Finds which time slots (hours, minutes or seconds) of a day a rule reaches when it advances in steps of its INTERVAL. Slot numbers wrap
 /// around at midnight, so this is modular arithmetic.
 ///
-/// Stepping by the interval until a slot passes the time-of-day filter could take as many steps as a day has seconds. `divisor` and
-/// `members` allow computing directly whether the interval ever lands on such a slot, and when it next does. For example, two-second steps
-/// from an even second never reach an odd second.
+/// Stepping by the interval until a slot passes the time-of-day filter could take as many steps as a day has seconds. Instead, the search
+/// uses `divisor` and `members` to compute the next allowed slot that the rule reaches. There may be no such slot. For example, two-second
+/// steps from an even second never reach an odd second.
 #[derive(Clone, Debug)]
 struct SlotGrid {
     /// The rule's INTERVAL, as a number of slots (hours, minutes or seconds). It is at least 1.
@@ -323,7 +325,7 @@ impl SlotGrid {
         let mut remainders = Vec::new();
         let mut members = Vec::new();
         if interval > 1 && filter.len() < slots.unsigned_abs() {
-            // The divisor is at most the number of slots in a day, so this takes at most 11 KB.
+            // This bit set takes at most 11 KB, because `divisor` is at most the number of slots in a day.
             remainders = vec![0u64; divisor as usize / 64 + 1];
             let mut second = filter.next(0);
             while let Some(found) = second {
@@ -340,10 +342,10 @@ impl SlotGrid {
         Self { interval, slots, divisor, remainders, members, inverse }
     }
 
-    /// Returns the number of steps that one iteration of the slot search takes from the search budget.
+    /// Returns the cost of one iteration of the slot search, in steps of the search budget.
     fn cost(&self) -> u32 {
-        // Charge one extra step per four `members`, because examining four takes about as long as the rest of the iteration. The cast is
-        // lossless, because there are at most 32 members.
+        // Charge one extra step for every four entries in `members`, because examining four entries takes about as long as the rest of the
+        // iteration. The cast is lossless, because there are at most 32 members.
         1 + self.members.len() as u32 / 4
     }
 
@@ -356,8 +358,8 @@ impl SlotGrid {
         self.remainders[remainder / 64] & (1 << (remainder % 64)) != 0
     }
 
-    /// Steps forward from `slot` by `interval` until it lands on a time slot in `members`, and returns the distance covered. The distance
-    /// is measured in slots and may exceed a day.
+    /// Returns the distance from `slot` to the first time slot in `members` that can be reached in steps of `interval`. The distance is
+    /// measured in slots and may exceed a day.
     fn slots_to_next_match(&self, slot: i64) -> i64 {
         let circle = self.slots / self.divisor;
         let rounds = |member: &i64| {

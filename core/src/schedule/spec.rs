@@ -31,7 +31,7 @@ pub enum Schedule {
     },
     /// A cron expression.
     Cron {
-        /// Five to seven fields or an `@` word; several expressions are separated by semicolons.
+        /// A cron expression with five to seven fields, or a shorthand such as `@daily`. Separate several expressions with semicolons.
         expr: String,
         /// An IANA zone name, usually `UTC`.
         zone: String,
@@ -64,11 +64,11 @@ pub enum Schedule {
         /// If true, the task runs after each run of any upstream task. If false, it runs once, when all upstream tasks have ended.
         each: bool,
     },
-    /// Once, some time before an event, for reminders. When the event moves, the run moves with it.
+    /// Runs once, a fixed time before an event, for example to send a reminder. If the event is moved, the run moves too.
     Before {
         /// Time of the event.
         event: Timestamp,
-        /// Time between the run and the event, in milliseconds.
+        /// How long before the event the task runs, in milliseconds.
         before_ms: u64,
     },
 }
@@ -162,7 +162,7 @@ pub struct Bounds {
     pub expires: Option<Timestamp>,
     /// Maximum number of occurrences, whether they run or not.
     pub count: Option<u64>,
-    /// Each occurrence is delayed by some time, so that many tasks with one schedule do not start at one instant.
+    /// A delay that is added to each occurrence, so that tasks with the same schedule do not all start at the same instant.
     pub jitter: Option<Jitter>,
     /// Names of calendars in the task's namespace. No run is scheduled while one of these calendars is closed.
     pub calendars: Vec<String>,

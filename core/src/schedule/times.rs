@@ -1,6 +1,6 @@
 //! The seconds of a day that a rule selects, as bit masks for hours, minutes and seconds.
 
-/// A set of seconds of the day. Every selected hour has the same minutes, and every selected minute the same seconds.
+/// A set of times of day. It contains every combination of the selected hours, minutes and seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct TimesOfDay {
     /// Bit h is set if hour h is selected. Like `minutes` and `seconds`, this mask always has at least one bit set.
@@ -79,7 +79,7 @@ impl TimesOfDay {
     }
 }
 
-/// Splits a second of the day, which is below 86,400, into hour, minute and second.
+/// Converts a number of seconds since midnight (below 86,400) to hour, minute and second.
 fn to_hms(second: i64) -> (u32, u32, u32) {
     let second = second as u32;
     (second / 3600, second / 60 % 60, second % 60)

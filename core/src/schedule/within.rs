@@ -107,10 +107,11 @@ impl<'a> Occurrences<'a> {
         find_last_occurrence(next, from, to).unwrap_or(at)
     }
 
-    /// Returns the last occurrence whose time without jitter is at or before `at`. Occurrences at which a calendar is closed are ignored.
+    /// Returns the last occurrence that was scheduled at or before `at`, judged by its time before jitter was added. Occurrences that a
+    /// calendar excludes are ignored.
     pub(crate) fn latest_by_time_before_jitter(&self, at: Timestamp) -> Option<Timestamp> {
-        // Jitter may have delayed the wanted occurrence past `at`, so extend the search by the maximum jitter. Stop at the next occurrence,
-        // because jitter never delays one occurrence until the next.
+        // Jitter may have delayed the wanted occurrence past `at`, so extend the search by the maximum jitter. There is no need to search
+        // beyond the next occurrence, because jitter never delays an occurrence that far.
         let reach = at.plus_millis(self.jitter_ms().max(1));
         let next = self.recurrence.next_on_open_day_after(at, &self.budget).at();
         let to = next.map_or(reach, |next| next.min(reach));
@@ -122,7 +123,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Counts the occurrences in `from..to`, including occurrences at which a calendar is closed. Also returns whether the count is
-    /// complete. It is incomplete if counting stopped early, at `most` or because the step budget ran out.
+    /// complete. It is incomplete if there are more than `most` occurrences, or if the search ran out of steps.
     pub fn count_in(&self, from: Timestamp, to: Timestamp, most: u64) -> (u64, bool) {
         let mut found = 0;
         let mut next = self.next_after(from.plus_millis(-1));

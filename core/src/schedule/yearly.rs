@@ -84,7 +84,7 @@ fn days_by_nth_weekday(parts: &RruleParts, kind: YearKind) -> DaySet {
 struct Weeks {
     /// Day of the year on which week 1 begins, or 0 if week 1 began in the previous year.
     first: i64,
-    /// The year's first day on which a week starts. The rule's WKST part says which weekday that is.
+    /// The day of the year on which the first full week starts. For example, this is the year's first Monday if the rule has `WKST=MO`.
     first_start: i64,
     /// Number of weeks.
     count: i64,

@@ -40,8 +40,8 @@ pub(super) struct OffsetPeriod {
 }
 
 impl OffsetPeriod {
-    /// Returns the half-open range of local times, in seconds, in which occurrences can run. The range covers this period from the instant
-    /// `from` to its end.
+    /// Returns the half-open range of local times, in seconds, in which occurrences can run. The range extends from the instant `from` to
+    /// the end of this period.
     pub(super) fn local_range(&self, from: i64, fold: RepeatedTimePolicy) -> (i64, i64) {
         let first = match (self.start, fold) {
             // If the clock was set back when this period began, skip the repeated local times, because the occurrences at these times
@@ -50,8 +50,8 @@ impl OffsetPeriod {
             _ => i64::MIN,
         };
         let end = match (self.end, fold) {
-            // If the clock is set back when this period ends, stop before the local times that will repeat, because they run in the next
-            // period.
+            // If the clock is set back when this period ends, stop before the local times that will repeat, because the occurrences at
+            // these times run in the next period.
             (Some((change, after)), RepeatedTimePolicy::Second) => change + self.offset.min(after),
             (Some((change, _)), _) => change + self.offset,
             (None, _) => i64::MAX,
@@ -131,9 +131,9 @@ impl Zone {
     /// Converts a scheduled local time to the first instant at which it runs. Returns `None` if a clock change skips that local time and
     /// `dst` drops such times.
     ///
-    /// The conversion uses only the zone's offsets and transitions, although `jiff` can convert a local time directly. The reason is that
-    /// `jiff`'s direct conversion contradicts these offsets near the last transition listed in the zone data, where a general rule for
-    /// later years takes over.
+    /// This function computes the result from the zone's offsets and transitions. It does not use `jiff`'s own conversion of local times,
+    /// which is inconsistent in one place. Zone data lists individual transitions up to some year, and gives a general rule for later
+    /// years. Near the last listed transition, `jiff`'s conversion disagrees with the zone's offsets.
     pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
         let Zone::Named(zone) = self else {
             return Some(local);

@@ -172,7 +172,7 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Lets `write` fill the thread's reusable buffer, and returns a copy of the bytes that has no spare capacity.
+/// Calls `write` to fill the thread's reusable buffer, and returns a copy of the bytes. The copy has no spare capacity.
 fn encode_with_buffer(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut buffer = BUFFER.take();
     buffer.clear();
@@ -199,7 +199,7 @@ fn write_header(kind: Kind, bytes: &mut Vec<u8>) {
 }
 
 fn append_value<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
-    // Cannot fail: bincode only fails on I/O errors and on sequences of unknown length, and there are neither.
+    // Encoding cannot fail. bincode fails only on I/O errors and on sequences of unknown length, and neither occurs here.
     let written = bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard());
     debug_assert!(written.is_ok(), "plain data encodes");
 }

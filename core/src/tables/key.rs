@@ -59,7 +59,7 @@ macro_rules! key_kind {
                 Self::prefix().starting_at(first)
             }
 
-            /// Returns the key range that [`KeyPrefix::until`] selects, using `last` as the bound for the key's first field.
+            /// Returns the range of keys whose first part is less than or equal to `last`. See [`KeyPrefix::until`].
             pub fn until(last: $first) -> KeyRange {
                 Self::prefix().until(last)
             }
@@ -266,7 +266,8 @@ define_keys! {
     Trust in Access = 6 => Trust;
     /// An identity provider, by name.
     Provider(name: &'a str) in Access = 11 => Provider;
-    /// The token of a person who has signed on, by provider, subject and id.
+    /// The access token of a person who has signed on. The key consists of the identity provider, the person's id at that provider
+    /// (`subject`), and the token's id.
     PersonToken(provider: &'a str, subject: &'a str, id: u64) in Access = 12;
 
     /// A line of the audit log.
@@ -300,14 +301,15 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// Returns the key of the reply that a [`Key::CallerKeyExpiry`] refers to. The bytes after tag and time are copied and not decoded,
-    /// because a caller's key may contain a zero byte, which the decoder would take as the end of the string.
+    /// Takes an encoded [`Key::CallerKeyExpiry`], and returns the table key of the stored reply that it refers to. This function skips the
+    /// tag and the time, and copies the remaining bytes without decoding them. Decoding could go wrong, because a caller's request key may
+    /// contain a zero byte, which the decoder would take as the end of the string.
     pub fn request_key_from_expiry(expiry: &[u8]) -> Option<Vec<u8>> {
         let (tag, _) = keys::CallerRequest::all();
         Some([&tag, expiry.get(9..)?].concat())
     }
 
-    /// Returns the range of the minutes that begin at or after `from` and before `to`.
+    /// Returns a key range of per-minute records. It covers the minutes that begin in `from..to`.
     pub fn minutes_range(from: Timestamp, to: Timestamp) -> KeyRange {
         (Key::Minute(from).encode(), Key::Minute(to).encode())
     }
@@ -342,8 +344,8 @@ impl<'a> Key<'a> {
         [&key[..key.len().saturating_sub(24)], &[0xff; 25]].concat()
     }
 
-    /// Returns the key bounds for a task's runs that are scheduled for `at`. There is one pair of bounds each for the indexes of
-    /// unfinished, finished and failed runs.
+    /// Returns three pairs of key bounds for finding a task's runs that are scheduled for the time `at`. The first pair is for the index of
+    /// unfinished runs, the second for finished runs, and the third for failed runs.
     pub fn runs_at_bounds(task: TaskId, at: Timestamp) -> [(Key<'static>, Key<'static>); 3] {
         let (first, last) = (RunId::new(task, 0), RunId::new(task, u64::MAX));
         let ended = |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));

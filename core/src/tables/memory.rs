@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// All tables in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemTables {
-    /// Copy-on-write: cloning is cheap, and only tables that change later are copied.
+    /// The contents of each table. Cloning is cheap, because clones share a table until one of them changes it (copy-on-write).
     tables: BTreeMap<Table, Arc<Pairs>>,
 }
 

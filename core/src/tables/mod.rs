@@ -1,9 +1,9 @@
 //! The state as ordered key-value tables: their names, their keys, and staged changes.
 //!
-//! `core` defines the contents. [`View`] hides the storage: memory in tests, RocksDB in a node.
+//! `core` defines what the tables contain. [`View`] hides where they are stored: tests use memory, and a node uses RocksDB.
 //!
-//! Beside records, the tables hold indexes whose keys sort in the order in which the leader needs them, so finding work is a short range
-//! scan. Nothing here writes to a disk: `apply` stages its changes, and the store writes them as one batch.
+//! The tables hold both records and indexes. Index keys sort in the order in which the leader needs them, so the leader finds work with a
+//! short range scan. Nothing here writes to a disk: `apply` stages its changes, and the store writes them as one batch.
 
 mod audit;
 pub mod codec;
@@ -54,7 +54,7 @@ pub enum Table {
     /// Several indexes of unfinished runs: assigned and running runs by session, lost runs, and all unfinished runs by due time.
     Running,
     /// Several indexes of ended work. Ended runs are indexed by outcome and due time, and also by task. Ended tasks are indexed by end
-    /// time. The table also lists tasks by their next expiry, and failed jobs.
+    /// time. The table also holds an index of failed jobs, and an index of tasks by their next expiry time.
     Ended,
     /// Ledger lines, by task.
     Ledger,
@@ -68,8 +68,8 @@ pub enum Table {
     Sessions,
     /// Group capacity in use, recent starts, blocked runs, unique tasks, counters of queues, and tasks that wait for other tasks.
     Groups,
-    /// Stored replies for repeated requests, keyed by expiry time or by a caller-supplied key. Also counts the caller-supplied keys per
-    /// namespace.
+    /// Replies that are stored in case a request is repeated. They are keyed by expiry time, or by a request key that the caller supplied.
+    /// The table also holds the number of caller-supplied keys in each namespace.
     Requests,
     /// Counters, switches and cluster settings; totals per minute.
     Meta,
@@ -81,7 +81,7 @@ pub enum Table {
     Audit,
     /// Several lists of tasks that need attention, each sorted by time.
     Lists,
-    /// Notifications that wait to be sent, in order; open problems; channels.
+    /// Holds the queue of unsent notifications, the open problems, and the notification channels.
     Notices,
     /// Earlier definitions of tasks, by task and number.
     Revisions,
@@ -127,7 +127,7 @@ pub trait View {
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
 }
 
-/// A reference or a smart pointer to a view is a view.
+/// Lets a reference or smart pointer to a view be used wherever a `View` is expected.
 impl<P: Deref<Target: View>> View for P {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         (**self).get(table, key)
@@ -199,7 +199,7 @@ pub struct SchedulerMetadata {
     /// The most recent clock reset, in which an operator set back the cluster's time (the field `now`).
     pub clock_reset: Option<ClockReset>,
     /// Version of the time zone data with which all tasks' run times were computed. An empty string means that the run times must be
-    /// recomputed. This is the case before the first leader is elected, and after the clock was set back.
+    /// recomputed. The string is empty before the first leader is elected, and after the clock was set back.
     pub zone_data: String,
     /// Id of the newest access token.
     pub last_access_token: u64,
@@ -231,7 +231,7 @@ pub struct SchedulerMetadata {
     pub problems: [u64; 7],
     /// Feature level that the cluster uses, see [`crate::tables::level`]. 0 before the first leader has set it.
     pub level: u32,
-    /// A higher feature level that all members support but that is not in use yet, and the time since which they have supported it.
+    /// A higher feature level that the cluster does not use yet, and the time since which all members have supported that level.
     pub next_level: Option<(u32, Timestamp)>,
     /// Time of the backup from which the cluster was restored. It is cleared when the scheduler is started. While it is set, the cluster
     /// sends no notifications, because the original cluster may still be running.
@@ -271,8 +271,8 @@ impl SchedulerMetadata {
     /// Returns the time at which the leader began to work through the current backlog of due tasks, or `now` if there is no backlog. The
     /// result is at most [`BACKLOG_WAIT_MS_MAX`] in the past.
     ///
-    /// A backlog period ends if the leader starts no round of firing tasks for [`MISSED_THRESHOLD_MS`], so it survives a leader change that
-    /// takes less time than that.
+    /// The leader fires due tasks in rounds. If [`MISSED_THRESHOLD_MS`] passes without a new round, the backlog counts as ended. A leader
+    /// change that is faster than this does not end the backlog.
     pub fn backlog_start_or_now(&self, now: Timestamp) -> Timestamp {
         let is_unbroken = |burst: &BacklogPeriod| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
         self.burst

@@ -73,7 +73,7 @@ impl<Rest> KeyPrefix<Rest> {
 }
 
 impl<Last: for<'a> KeyPart<'a>> KeyPrefix<(Last, ())> {
-    /// Returns the first `limit` ids that an index lists under this prefix. An id is the last part of its key.
+    /// Reads the first `limit` index keys that have this prefix, and returns the id at the end of each key.
     ///
     /// # Errors
     /// Fails if the table cannot be read, or is damaged.

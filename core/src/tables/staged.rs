@@ -190,8 +190,8 @@ impl<V: View + ?Sized> StagedView<V> {
                 break;
             }
         }
-        // Add all staged values, even if their keys lie beyond the last page that was read from the base view. If the base view has unread
-        // pairs, `merged` already holds `limit` entries, so `take(limit)` below drops those keys.
+        // Add all staged values, even if their keys lie beyond the last page that was read from the base view. Such keys do no harm: if the
+        // base view has unread pairs, `merged` already holds `limit` entries, and `take(limit)` below drops the extra keys.
         for (key, value) in over {
             if let Some(value) = value {
                 merged.insert(key.clone(), value.clone());

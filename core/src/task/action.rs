@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 /// A task's action in encoded form. Only workers decode `bytes`. The state machine uses only the other fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EncodedAction {
-    /// Queue whose workers execute the action. If this is `None`, the workers built into the nodes and the stand-alone workers execute it.
-    /// A kind of action that only some of these workers support has its own queue
+    /// Queue whose workers execute the action. If this is `None`, the action runs on a stand-alone worker or on a node's built-in worker.
+    /// Some kinds of action are not supported by all stand-alone and built-in workers. Each such kind has its own queue
     /// ([`ACTION_KIND_QUEUE_PREFIX`](crate::workers::session::ACTION_KIND_QUEUE_PREFIX)).
     pub queue: Option<String>,
     /// Default delivery guarantee. It applies if the task specifies no guarantee and allows only one try.
@@ -27,7 +27,7 @@ pub enum ExecutionLocation {
     Worker,
     /// The action runs on the worker's machine, and keeps running if the worker's process ends.
     Machine,
-    /// The action runs on other machines, under a name that identifies its run and try. It keeps running if its worker is lost, and any
-    /// other worker can reattach to it.
+    /// The action runs on other machines, as a Kubernetes Job does. Its name there identifies the run and the try. If the worker is lost,
+    /// the action keeps running, and any other worker can reattach to it.
     Remote,
 }

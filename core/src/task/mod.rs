@@ -81,7 +81,8 @@ impl TaskSpec {
     }
 
     /// Whether the policies `grace` and `missed` apply. For a task that runs once, they apply only if the task sets either policy
-    /// explicitly. Otherwise such a task runs however late it is, because no later occurrence would make up for the miss.
+    /// explicitly. If the task sets neither policy, it runs no matter how late it is, because no later occurrence would make up for the
+    /// miss.
     pub fn has_grace_period(&self) -> bool {
         ScheduleKind::from_schedule(&self.schedule) != ScheduleKind::OneShot
             || ["grace", "missed"].iter().any(|name| self.policy.get(name).is_some())
@@ -144,7 +145,7 @@ pub enum MissedRunPolicy {
     /// Only the latest missed occurrence runs.
     #[default]
     Latest,
-    /// The latest `max` missed occurrences run, oldest first.
+    /// The most recent missed occurrences are run, up to a limit of `max`. They start in chronological order.
     All {
         /// Maximum number of missed occurrences to run.
         max: u32,
@@ -177,7 +178,7 @@ pub enum IfExists {
     Replace,
 }
 
-/// How often and how fast a failed run is tried again.
+/// How many times a failed run is retried, and how long it waits between tries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RetryPolicy {
     /// Total number of tries, the first included; at least 1.
@@ -261,7 +262,7 @@ pub enum DeliveryGuarantee {
     /// Start the run again, at the risk that it executes twice.
     #[default]
     AtLeastOnce,
-    /// Never start twice: an unknown outcome is shown as LOST.
+    /// Never start the run twice. If its outcome is unknown, the run is shown as LOST.
     AtMostOnce,
 }
 
@@ -273,7 +274,7 @@ pub enum TaskState {
     /// to the waiting queue.
     #[default]
     Spooled,
-    /// The task is in the waiting queue, or it only waits to be triggered.
+    /// The task is in the waiting queue, or is idle until it is triggered.
     Queued,
     /// The task has a live run.
     Running,
@@ -286,7 +287,7 @@ pub enum TaskState {
 }
 
 impl TaskState {
-    /// Returns the word used by API, command line and docs.
+    /// Returns the state's name, as used in the API, the command line and the docs.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -297,7 +298,7 @@ impl TaskState {
     }
 }
 
-/// Classifies a schedule by how many occurrences it produces without being triggered.
+/// Classifies a schedule by how many occurrences it produces on its own. Manually triggered runs do not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default)]
 pub enum ScheduleKind {
     /// At most one occurrence.
@@ -335,8 +336,8 @@ pub enum NextRun {
     /// The schedule has no further occurrence, or the schedule is `manual`.
     #[default]
     Never,
-    /// The search for the next occurrence reached its limit without a result. This raises an alarm, and the search is repeated at
-    /// `retry_at`. It does not mean that the schedule has ended.
+    /// The search for the next occurrence reached its limit without a result. The schedule may still have further occurrences. This state
+    /// raises an alarm, and the search is repeated at `retry_at`.
     GaveUp {
         /// When to search again.
         retry_at: Timestamp,
@@ -356,8 +357,8 @@ pub struct TaskStatus {
     pub kind: ScheduleKind,
     /// All policies, with the defaults that were filled in when the definition was accepted.
     pub policy: Policy,
-    /// Limits of the schedule. This field, `namespace` and `queue` are copied from the definition, so that runs can be created and
-    /// completed without reading the definition and its action.
+    /// Limits of the schedule. The fields `bounds`, `namespace` and `queue` are copied from the task's definition, so that runs can be
+    /// created and completed without reading the definition and its action.
     pub bounds: Bounds,
     /// See [`TaskSpec::namespace`].
     pub namespace: String,
@@ -369,8 +370,8 @@ pub struct TaskStatus {
     pub waits_on: RequiredOutcome,
     /// Set if an upstream task ended without the required outcome. When this task is due, it fails for this reason and gets no run.
     pub fail_reason: Option<NoRunReason>,
-    /// Numbers of the pending [`crate::dependencies::follow::FollowedRun`] entries, oldest first. Each entry stands for an upstream run
-    /// after which this task still has to run.
+    /// Numbers of the pending [`crate::dependencies::follow::FollowedRun`] entries, oldest first. Each entry records that an upstream run
+    /// has ended, and that this task still has to run in response.
     pub to_follow: Range<u64>,
     /// Whether the task ends because its upstream tasks were removed, and not because their schedules are over.
     pub is_orphan: bool,
@@ -420,11 +421,13 @@ pub struct TaskStatus {
     pub ledger_lines: u64,
     /// Time at which the task ended. Retention counts from this time.
     pub ended_at: Option<Timestamp>,
-    /// Number of the backfill or catch-up run that is live now. Deferred runs wait for this run even if the overlap policy is `allow`.
+    /// Run number of the backfill or catch-up run that is currently live. Deferred runs wait for this run even if the overlap policy is
+    /// `allow`.
     pub turn: Option<u64>,
-    /// Numbers of the runs that have not ended and that let regular runs go first ([`crate::run::RunOrigin::yields`]), in ascending order.
+    /// Run numbers of the unfinished runs that give way to regular runs, in ascending order. See [`crate::run::RunOrigin::yields`].
     pub yielding: Vec<u64>,
-    /// Time at which the live run was allowed to start. It is set only while a backfill makes the regular runs late.
+    /// Set only while the task's regular runs are late because of a backfill. The value is the time at which the late run was allowed to
+    /// start, or the time at which it was deferred if it is still waiting.
     pub held_up_at: Option<Timestamp>,
     /// Start time of the newest catch-up run.
     pub caught_up_at: Option<Timestamp>,

@@ -64,7 +64,8 @@ pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
 /// An item of the policy `notify`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NotifyRule {
-    /// Written as just the receiver, `TO`. The receiver is notified of the task's [problems](crate::alerts::problem).
+    /// A rule that is just a receiver, without a prefix such as `end=`. The receiver is notified of the task's
+    /// [problems](crate::alerts::problem).
     Problems(NotifyTarget),
     /// `end=TO`: the receiver is notified whenever a run ends.
     End(NotifyTarget),

@@ -1,4 +1,5 @@
-//! Declared parameters: the values that a person may choose for one run. `sched-proto` checks them, because that needs regular expressions.
+//! A task's declared parameters: the values that a person may choose for one run. The checks for parameters are in `sched-proto`, because
+//! they need regular expressions.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Policies: how the runs of a task are treated.
 //!
-//! A policy is a field of [`Policy`] and a row of [`POLICIES`]. Flags, task documents, cluster settings, the wire, validation and the
-//! tables in the docs all read the row, so a new policy needs no other declaration.
+//! To declare a new policy, add a field to [`Policy`] and a row to [`POLICIES`]. No other declaration is needed, because flags, task
+//! documents, cluster settings, the wire format, validation and the tables in the docs are all based on that row.
 //!
 //! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader fills
 //! in the remaining policies from the cluster's settings. From then on these values are fixed, or *settled* ([`TaskSpec::resolve_policy`]).
@@ -44,9 +44,10 @@ pub struct Policy {
     pub retention: Retention,
     /// Notifications.
     pub notify: Vec<NotifyRule>,
-    /// A problem (an alert) is opened after this many consecutive runs have failed or were lost.
+    /// Number of consecutive failed or lost runs after which a problem (an alert) is opened.
     pub alert_after: u32,
-    /// URL of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
+    /// URL of a monitoring service that is notified when each run starts and ends. The service raises an alarm when a notification is
+    /// missing.
     pub heartbeat_url: Option<String>,
     /// Maximum number of children that run at once.
     pub parallel: Option<u32>,
@@ -109,7 +110,8 @@ impl Policy {
         if self.run.each_worker { OverlapPolicy::Allow } else { self.overlap }
     }
 
-    /// Returns how late an occurrence may be and still get a run, in milliseconds. If it is later, it counts as missed.
+    /// Returns the maximum delay, in milliseconds, with which an occurrence still gets a run. After a longer delay, the occurrence counts
+    /// as missed.
     pub fn late_ms_max(&self) -> u64 {
         // A run that could no longer finish in time is not started.
         self.grace_ms.min(self.run.finish_within_ms.unwrap_or(u64::MAX))
@@ -347,7 +349,8 @@ impl PolicySpec {
         Ok(policy)
     }
 
-    /// Returns the policies that the task does not set and that have a default. The cluster's settings supply their values.
+    /// Returns the policies for which the task uses the default from the cluster's settings, because it sets no value itself. Policies that
+    /// have no default are left out.
     pub fn fields_using_defaults(&self) -> impl Iterator<Item = &'static PolicyField> {
         let follows = self.get("keep_for").is_some();
         POLICIES.iter().filter(move |field| {
@@ -431,8 +434,8 @@ impl TaskSpec {
         Ok(policy)
     }
 
-    /// Returns the default policies for an update of this definition. `settled` holds the task's current policies. If this definition
-    /// leaves a policy unset, the value from `settled` stays its default, even if the cluster's default has changed.
+    /// Returns the default policies to use when this task definition is updated. A policy that the definition does not set keeps its
+    /// current value, even if the cluster's default has changed since. `settled` holds those current values.
     pub fn defaults_for_update(&self, settled: &Policy, defaults: &Policy) -> Policy {
         let mut kept = defaults.clone();
         for field in self.policy.fields_using_defaults() {

@@ -6,7 +6,7 @@ use crate::time::Timestamp;
 use crate::workers::lease;
 use serde::{Deserialize, Serialize};
 
-/// A pause: the task keeps its place in the tables but is not fired, and its runs wait.
+/// Details of a task's pause. A paused task stays in the tables, but its schedule creates no runs, and its pending runs wait.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pause {
     /// Note for operators.
@@ -17,8 +17,8 @@ pub struct Pause {
     pub since: Timestamp,
 }
 
-/// The position at which retention starts deleting a task's runs, so that it needs no search. It holds lower bounds for the run number and
-/// the end time. A cursor covers either the task's stored finished runs or its failed runs.
+/// The position at which retention starts deleting a task's runs. Storing this position saves a search. One cursor covers either the task's
+/// finished runs or its failed runs. It holds lower bounds for the numbers and end times of these runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RetentionCursor {
     /// Lower bound for the run numbers of the stored runs.
@@ -50,8 +50,8 @@ pub struct CurrentRun {
     pub number: u64,
     /// Due time.
     pub scheduled_at: Timestamp,
-    /// Whether retention has skipped this run although it is old enough to delete. If so, retention must check the run again once a newer
-    /// run replaces it.
+    /// Whether retention has kept this run although the run is old enough to be deleted. If so, retention must check the run again once a
+    /// newer run replaces it.
     pub is_overdue: bool,
 }
 
@@ -78,9 +78,10 @@ impl TaskStatus {
         &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
     }
 
-    /// Updates `current` after `run` has ended. The run replaces older runs there.
+    /// Records the ended `run` in the field `current`, where it replaces older runs.
     pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
-        // Do not protect the only run of an unnamed task from retention, because the task is deleted together with that run.
+        // Runs in `current` are protected from automatic deletion. An unnamed task's only run does not need this protection, because the
+        // task is deleted together with that run.
         let is_only = self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
         if self.kind == ScheduleKind::OneShot && is_only && !self.is_named {
             return;
@@ -88,7 +89,8 @@ impl TaskStatus {
         let new = CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
         // The scheduled time of a backfill run is comparable with the times of other runs only if the task has a recurring schedule.
         let is_dated = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
-        // Also replace an old run whose time is in the future, because that run was created before the clock was set back.
+        // Also replace the `old` run if its scheduled time is in the future. Such a time means that the clock was set back after that run
+        // was created.
         let is_later = |old: CurrentRun| {
             is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number) || old.scheduled_at > now
         };
@@ -160,23 +162,24 @@ impl TaskStatus {
         self.regular_runs(&self.live).next().is_some()
     }
 
-    /// Counts live and deferred runs. Regular runs and the runs in `self.yielding` have separate limits, so this counts only the kind that
-    /// `origin` belongs to.
+    /// Counts the live and deferred runs that share a limit with a run from `origin`. There are two separate limits: one for the runs in
+    /// `self.yielding`, and one for regular runs. `origin.yields()` decides which runs are counted.
     pub fn count_unfinished_runs(&self, origin: &RunOrigin) -> usize {
         let regular = self.regular_runs(&self.live).count() + self.regular_runs(&self.deferred).count();
         if origin.yields() { self.live.len() + self.deferred.len() - regular } else { regular }
     }
 
-    /// Whether the occurrence `at` overlaps a run only because a backfill has delayed that run. Returns false once the delayed run has
-    /// itself lasted for a whole interval of the schedule.
+    /// Whether a backfill is the only reason why the previous run has not ended when the occurrence `at` becomes due. This happens if that
+    /// run had to wait for the backfill. Returns false once that run has itself been going for a whole interval of the schedule, because it
+    /// would then overlap anyway.
     pub fn is_held_up_by_backfill(&self, at: Timestamp) -> bool {
         let interval_ms = at.millis_since(self.last_scheduled.unwrap_or(at));
         let is_late = |since| !self.has_regular_live_run() || at.millis_since(since) < interval_ms;
         self.held_up_at.is_some_and(is_late)
     }
 
-    /// Whether the outcome of this run reflects the task's current health. A retried or LOST run no longer counts once a later run has an
-    /// outcome.
+    /// Whether the outcome of this run reflects the task's current health. If the run is LOST or an operator has retried it, it counts only
+    /// until a newer run of the task has an outcome.
     pub fn shows_health(&self, run: &Run) -> bool {
         let has_had_outcome = run.tries_before.is_some() || run.state.is_lost();
         run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
@@ -185,7 +188,7 @@ impl TaskStatus {
     /// Returns the lease duration for a newly assigned attempt, in milliseconds.
     pub fn lease_ms(&self) -> u64 {
         // The task's period (the time between two occurrences) is unknown until its first occurrence. The time from now to the next
-        // occurrence cannot be used instead, because a daily task may be run by hand a second before it is due.
+        // occurrence is no substitute for the period. For example, a user may start a daily task by hand one second before it is due.
         let period = match (self.kind, self.last_scheduled, self.next) {
             (ScheduleKind::Periodic, Some(last), NextRun::At(next)) => u64::try_from(next.millis_since(last)).ok(),
             _ => None,
@@ -196,8 +199,8 @@ impl TaskStatus {
         })
     }
 
-    /// Adds a run to the live runs. If it is a backfill or catch-up run and `self.turn` is `None`, also stores its number in `self.turn`,
-    /// so that deferred runs wait for it.
+    /// Adds a run to the live runs. A backfill or catch-up run also takes the turn (`self.turn`) if no other run holds it. Deferred runs
+    /// wait for the run that holds the turn.
     pub(crate) fn add_live_run(&mut self, run: &Run) {
         if let Err(at) = self.live.binary_search(&run.id.number) {
             self.live.insert(at, run.id.number);

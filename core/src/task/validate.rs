@@ -61,7 +61,8 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
     spec.resolve_policy(defaults)
 }
 
-/// Returns the digits of `text` if an id parser would read `text` as a number. Id parsers accept a leading plus sign.
+/// Returns the digits of `text` if `text` could be parsed as a numeric id. An id may have a leading plus sign, so both `42` and `+42` give
+/// `42`.
 fn id_digits(text: &str) -> Option<&str> {
     let digits = text.strip_prefix('+').unwrap_or(text);
     (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)

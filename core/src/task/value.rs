@@ -1,4 +1,4 @@
-//! Values of policies, and how they are read and written as text.
+//! Parses the values of policies from text, and formats them as text.
 
 use super::{
     ConcurrencyGroup, DeliveryGuarantee, IfExists, MissedRunPolicy, NotifyRule, OverlapPolicy, PolicyValueKind,
@@ -120,7 +120,8 @@ impl PolicyValue<'_> {
             PolicyValue::Workers(count) => *count = Some(parse_in_range(text, &(1..=CHILDREN_MAX as u32))?),
             PolicyValue::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
             PolicyValue::Factor(percent) => match text.parse::<f64>() {
-                // For a factor from 1 to 100, the cast to hundredths preserves two decimal places exactly.
+                // Store the factor as a percentage, for example 1.25 as 125. For factors from 1 to 100, this keeps two decimal places
+                // exactly.
                 Ok(factor) if (1.0..=100.0).contains(&factor) => *percent = (factor * 100.0).round() as u32,
                 _ => return Err(not("a number from 1 to 100")),
             },

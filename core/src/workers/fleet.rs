@@ -65,8 +65,8 @@ pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFaul
     keys::Absent::prefix().values(view, WORKERS_READ_MAX)
 }
 
-/// Returns the names of the workers that each get a child run of `parent`. If too many workers match, the result has one more name than the
-/// limit allows, which makes the run fail.
+/// Returns the names of the workers that each get a child run of `parent`. If too many workers match, this function returns
+/// `CHILDREN_MAX + 1` names. The parent run then fails because it exceeds that limit.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.

@@ -1,7 +1,8 @@
 //! Leases: how long the cluster waits for a silent worker. `docs/contributing/protocol.md` has the rules.
 //!
-//! A worker that has lost contact with the leader stops its attempts shortly before their lease ends, and the leader takes them back
-//! shortly after. Both compute their margins here, so that they agree. Each side measures the elapsed time with its own clock.
+//! A worker that has lost contact with the leader stops its attempts shortly before their lease ends. The leader takes the attempts back
+//! shortly after the lease has ended. The worker and the leader both use this module to compute these times, so their results agree. Each
+//! side measures the elapsed time with its own clock.
 
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ pub const fn with_margin_ms(lease_ms: u64) -> u64 {
     lease_ms.saturating_add(lease_ms / 100).saturating_add(900)
 }
 
-/// Upper limit for the safety margin before a lease ends. An attempt is asked to stop two margins before its lease ends, and is killed one
-/// margin before.
+/// Upper limit for the safety margin before a lease ends. An attempt is asked to stop when the time left on its lease is twice the margin.
+/// It is killed when the time left equals the margin.
 const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// Returns two timeouts for an attempt with this lease, both counted from the last contact with the leader. After the first, the attempt is
@@ -33,8 +34,8 @@ pub fn stop_and_kill_timeouts(lease: Duration) -> (Duration, Duration) {
     (lease - 2 * margin, lease - margin)
 }
 
-/// Whether the worker must wait for a `Grant` from the leader before it starts an attempt. If such an attempt has no grant yet, it cannot
-/// have started, so the leader takes it back as soon as the session's lease ends.
+/// Whether the worker must wait for a `Grant` from the leader before it starts an attempt. An attempt that still waits for its grant cannot
+/// have started, so the leader takes that attempt back as soon as the session's lease ends.
 pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
     at_most_once || lease_ms > SESSION_LEASE_MS
 }
@@ -42,7 +43,8 @@ pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
 /// Returns the default lease of an action that keeps running after its worker exits. `period_ms` is the time between two occurrences of a
 /// recurring task.
 ///
-/// The lease and its margin end within one period, so a dead machine blocks at most one further occurrence.
+/// Where possible, the lease plus its safety margin fits into one period. If the worker's machine dies, its run then holds up at most one
+/// further occurrence.
 pub fn default_detached_lease_ms(period_ms: Option<u64>) -> u64 {
     period_ms.map_or(DETACHED_ACTION_LEASE_DEFAULT_MS, |period| {
         (period / 10 * 9).clamp(SESSION_LEASE_MS, DETACHED_ACTION_LEASE_DEFAULT_MS)

@@ -1,8 +1,8 @@
 //! Worker sessions in the replicated state.
 //!
-//! A session owns the attempts of one worker. It belongs to the worker's journal, not to a connection, so it survives reconnects and
-//! changes of the leader. The session stores the journal's length, and the nonce of the request that last opened the session. These reveal
-//! a journal that was restored or copied. Heartbeats are not replicated: only the leader sees them.
+//! A session owns the attempts of one worker. The session is tied to the worker's journal, not to a connection, so it survives reconnects
+//! and changes of the leader. The session stores the journal's length, and the nonce of the request that last opened the session. With
+//! these values the leader detects that a journal was restored or copied. Heartbeats are not replicated: only the leader sees them.
 
 use crate::access::{AllowList, Principal};
 use crate::ids::{AttemptToken, NodeId, RunId};
@@ -24,7 +24,7 @@ pub struct JournalPosition {
 pub struct Session {
     /// Worker name.
     pub worker: String,
-    /// Journal id. A worker with another journal gets another session.
+    /// Id of the worker's journal. If the worker returns with a different journal, it gets a new session.
     pub journal: u128,
     /// Node that the worker is part of, if any.
     pub node: Option<NodeId>,
@@ -38,7 +38,8 @@ pub struct Session {
     pub opened_at_position: AttemptToken,
     /// Whether the session is closing or expiring. It gets no new runs.
     pub closing: bool,
-    /// Set once the session's lease has expired. The session is then kept while it has attempts with longer leases.
+    /// Set once the session's lease has expired. Attempts have their own leases, which can be longer. The session is kept as long as it has
+    /// such attempts.
     pub silence: Option<WorkerContactLoss>,
     /// Queues that the worker serves: see [`serves_queue`].
     pub queues: BTreeSet<String>,
@@ -59,11 +60,12 @@ pub struct Session {
 /// Tracks how long a worker has been out of contact, once its session lease has expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WorkerContactLoss {
-    /// Time of the last contact by the leader's clock, for display.
+    /// Time of the last contact with the worker, according to the leader's clock. It is meant for display.
     pub since: Timestamp,
-    /// Time without contact that leaders have measured so far, in milliseconds. A new leader continues counting from this value.
+    /// How long the worker has been out of contact so far, in milliseconds. If the leader changes, the new leader continues counting from
+    /// this value.
     pub ms: u64,
-    /// The value of `ms` at which the next of the worker's attempts loses its lease.
+    /// When `ms` reaches this value, the next lease among the worker's attempts expires.
     pub next_ms: u64,
     /// The run at which the next `SessionExpire` continues. It is set if the previous `SessionExpire` did not get through all runs of the
     /// session.
@@ -89,7 +91,7 @@ impl Session {
 pub const NODE_QUEUE: &str = "sched.node";
 /// Prefix of queue names such as `@container`. Each such queue is for a kind of action that only some workers can run.
 pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
-/// Special queue name. A worker that serves named queues lists this name to also take runs that have no queue.
+/// Special queue name that stands for runs without a queue. A worker adds it to its list of queues if it wants to take those runs too.
 pub const ANY_QUEUE: &str = "@any";
 
 /// Whether a worker that serves `queues` takes a run from `queue`. A run with a queue needs a worker that lists that queue. A run without a
@@ -113,8 +115,8 @@ impl Session {
     }
 }
 
-/// A worker whose session has ended. Tasks with the policy `each_worker` still create child runs for this worker, so that a machine that is
-/// down does not drop out unnoticed.
+/// A worker whose session has ended. Tasks with the policy `each_worker` still create child runs for this worker, because otherwise they
+/// would silently skip a machine that is down.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AbsentWorker {
     /// Time of the last contact with the worker, by the leader's clock.
@@ -136,12 +138,12 @@ pub struct DrainedWorker {
     pub note: String,
 }
 
-/// Tells a worker that reopens its session what to do with an attempt that it still has.
+/// What a worker must do with an attempt that it still holds when it reopens its session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HeldAttemptAction {
     /// Continue: the attempt is current.
     Continue,
-    /// Kill: the attempt is current but being cancelled.
+    /// Kill the attempt. It is the run's current attempt, but it is being cancelled.
     Kill,
     /// Forget the attempt, because the cluster has recorded its result.
     Recorded,

@@ -8,7 +8,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// First argument that makes a program write its manual. It is not listed as a subcommand, because users do not need it.
+/// A program writes its manual if it gets this string as its first argument. The help does not list it as a subcommand, because users do
+/// not need it.
 const WRITE_MANUAL_ARG: &str = "write-manual";
 
 /// The supported shells, each with the folder into which packages install completion scripts.

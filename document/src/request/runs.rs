@@ -19,10 +19,10 @@ pub struct ListRuns {
     /// Only in this state; may be repeated
     #[arg(long, value_name = "S", ignore_case = true)]
     state: Vec<RunState>,
-    /// Only runs due at or after this time, or this long ago: 24h
+    /// Only runs due at or after this time; a duration such as 24h means that long ago
     #[arg(long, value_name = "T")]
     since: Option<InstantOrAge>,
-    /// Only runs due before this time; a duration means that long ago
+    /// Only runs due before this time; a duration such as 24h means 24 hours ago
     #[arg(long, value_name = "T")]
     until: Option<InstantOrAge>,
     /// Only runs of tasks with this label; may be repeated

@@ -139,7 +139,7 @@ pub struct Backfill {
     #[arg(long)]
     #[serde(default)]
     at_once: bool,
-    /// Also run occurrences that already have a finished run or a run that has not ended
+    /// Also run occurrences that already have a successful run or a run still in progress
     #[arg(long)]
     #[serde(default)]
     repeat: bool,
@@ -187,10 +187,10 @@ impl ListOutcomes {
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
 pub struct DeleteHistory {
-    /// Only history before this time, or this long ago: 30d
+    /// Delete only history older than this time or age, such as 30d
     #[arg(long, value_name = "T")]
     before: Option<InstantOrAge>,
-    /// Delete only runs that ended in this state, and keep ledger lines; failed includes cancelled
+    /// Delete only runs that ended in this state, and keep ledger lines; "failed" also selects cancelled runs
     #[arg(long, value_name = "S", ignore_case = true)]
     state: Option<EndState>,
 }

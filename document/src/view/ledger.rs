@@ -9,21 +9,23 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::cmp::Reverse;
 
-/// The `reason` for an occurrence that is listed only with its outcome, without a run or a ledger line.
+/// The `reason` that is shown if the list has an occurrence's outcome, but no run or ledger line for it.
 const SUMMARY: &str = "only the outcome is listed";
 
 /// Outcome of one occurrence, or of several consecutive occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct OccurrenceView {
-    /// Due time of the first occurrence in this entry. If the entry is about another kind of event, the time of that event.
+    /// Due time of the first occurrence in this entry. If the entry describes an event other than an occurrence, this is the time of that
+    /// event.
     pub scheduled_at: Instant,
     /// Due time of the last occurrence, if the entry covers several.
     pub last: Option<Instant>,
     /// Number of occurrences.
     pub count: u64,
-    /// Says what happened. An occurrence with a run has `ran`, `running`, `waiting`, `lost`, `expired` or `not_run`. An occurrence without
-    /// a run has `missed`, `skipped` or `expired`. Other events have `stale_report`, `resolved` or `drain_failed`. If only the outcome is
-    /// still stored, the value is `finished`, `failed`, `cancelled`, `missed` or `skipped`.
+    /// Says what happened. For an occurrence with a run, the value is `ran`, `running`, `waiting`, `lost`, `expired` or `not_run`. For an
+    /// occurrence without a run, it is `missed`, `skipped` or `expired`. For other events, it is `stale_report`, `resolved` or
+    /// `drain_failed`. If the run or ledger line was deleted and only the outcome remains, it is `finished`, `failed`, `cancelled`,
+    /// `missed` or `skipped`.
     pub fact: String,
     /// Delay from the due time until the run was first assigned to a worker.
     pub late_ms: Option<i64>,
@@ -35,8 +37,9 @@ pub struct OccurrenceView {
     pub reason: String,
 }
 
-/// Returns the occurrences before an instant, the newest first. `outcomes` fill in for runs and ledger lines that were deleted. The caller
-/// must fetch `outcomes` before `runs` and `lines`. Otherwise a new run could appear only in `outcomes`, and would look deleted.
+/// Returns the occurrences that are earlier than `before_unix_ms`, newest first. If an occurrence's run or ledger line was deleted, the
+/// occurrence is taken from `outcomes`. The caller must fetch `outcomes` before `runs` and `lines`. Otherwise a new run could appear only
+/// in `outcomes`, and would look deleted.
 pub fn list_occurrences_newest_first(
     runs: Vec<v1::Run>,
     lines: Vec<v1::LedgerLine>,
@@ -82,8 +85,8 @@ fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceVi
         let Some(open) = rest.filter(|open| first <= open.last && last >= open.first) else {
             continue;
         };
-        // A ledger line covers the span only if both have the same outcome. They can differ if a backfill later ran an occurrence that the
-        // line records as missed.
+        // A ledger line covers the span only if the line and the span have the same outcome. The outcomes can differ if the line records an
+        // occurrence as missed, and a backfill later ran that occurrence.
         let is_shown = match view.run {
             Some(_) => !is_range,
             None => view.fact.replace("expired", "missed") == open.outcome.as_str(),

@@ -91,9 +91,9 @@ impl Events {
         }
     }
 
-    /// Returns the merged ranges of days, each as its first day and the day after its last. Past days are dropped.
+    /// Merges overlapping and adjacent ranges of days, and drops past days. Returns each range as `(first, end)`, where `end` is exclusive.
     fn day_ranges(&self) -> Vec<(i32, i32)> {
-        // Keep one more day: yesterday in UTC may still be today in the calendar's zone.
+        // Keep yesterday (in UTC) too, because that day may not have ended yet in the calendar's time zone.
         let earliest = epoch_day(self.from.plus_millis(-DAY_MS));
         let mut days: Vec<(i32, i32)> = self.days.iter().map(|(first, end)| (*first.max(&earliest), *end)).collect();
         days.sort_unstable();
@@ -107,7 +107,7 @@ impl Events {
         runs
     }
 
-    /// Cuts off past times, and times outside the years that the cluster accepts.
+    /// Trims `interval`, removing the parts that lie in the past or outside the cluster's supported range of years.
     fn clamp_interval(&self, interval: Interval) -> Interval {
         Interval {
             from: interval.from.max(self.from).max(Timestamp::MIN.plus_millis(1)),

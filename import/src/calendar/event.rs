@@ -27,7 +27,7 @@ pub struct Options<'a> {
     pub only: &'a [String],
     /// Drops events that contain one of these strings.
     pub except: &'a [String],
-    /// Limit for the evaluation of recurrence rules, for example [`RECURRENCE_STEPS_MAX`](super::RECURRENCE_STEPS_MAX).
+    /// Maximum number of search steps for evaluating recurrence rules, for example [`RECURRENCE_STEPS_MAX`](super::RECURRENCE_STEPS_MAX).
     pub steps: u64,
 }
 
@@ -64,7 +64,8 @@ pub(super) struct Event {
     pub(super) start: Option<Line>,
     pub(super) end: Option<Line>,
     pub(super) duration: Option<Line>,
-    /// The RECURRENCE-ID line. It identifies the occurrence of a recurring event that this event replaces.
+    /// The RECURRENCE-ID line. If it is present, this event replaces one occurrence of a recurring event, and the line identifies that
+    /// occurrence.
     pub(super) instance: Option<Line>,
     pub(super) rules: Vec<Line>,
     pub(super) dates: Vec<Line>,

@@ -83,8 +83,9 @@ impl Line {
             rest = after;
         }
         let mut value = rest.strip_prefix(':')?;
-        // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris", so the line was split too early. A time never
-        // contains a colon, so move the text before the last colon back into the parameter.
+        // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris". The code above then mistakes the zone's colon for
+        // the start of the value. An iCalendar time never contains a colon, so move the text before the value's last colon back into the
+        // parameter.
         if let (Some((_, last)), Some((more, time))) = (parameters.last_mut(), value.rsplit_once(':'))
             && TIME_PROPERTIES.contains(&name.as_str())
         {

@@ -13,8 +13,8 @@ use std::cell::Cell;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 
-/// Maximum number of occurrences in a file. It is far above the number of entries that a calendar can hold, because overlapping occurrences
-/// are merged into one entry.
+/// Maximum number of event occurrences in an iCalendar file. A stored calendar holds far fewer entries, but the import merges overlapping
+/// occurrences into one entry.
 pub(super) const EVENT_OCCURRENCES_MAX: usize = 100_000;
 /// Number of steps taken from the file's `StepBudget` for compiling one recurrence rule.
 const STEPS_CHARGED_PER_RULE: u64 = 1_000;
@@ -52,7 +52,8 @@ impl Series {
         self.clock.to_datetime(to_jiff_timestamp(at))
     }
 
-    /// Converts a date or time to an instant, if it is within the supported years. A local time is in the zone of the series.
+    /// Converts a date or time to an instant. A local time is interpreted in the time zone of this event series. Returns `None` if the year
+    /// is outside the supported range.
     pub(super) fn to_instant(&self, moment: DateOrTime) -> Option<Timestamp> {
         match moment.form {
             _ if self.is_day => local_to_instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC),
@@ -107,7 +108,7 @@ impl Rule {
     }
 }
 
-/// Zone data that returns the event's zone for every name.
+/// A time zone lookup that ignores the requested name, and always returns the event's zone.
 struct FixedZoneLookup(TimeZone);
 
 impl Zones for FixedZoneLookup {
@@ -150,7 +151,8 @@ impl StepBudget {
         let mut begins = rules.is_empty();
         for line in rules {
             let rule = Rule::read(line, instant)?;
-            // If all rules end before DTSTART, even the first occurrence is dropped, as in other calendar programs.
+            // DTSTART normally counts as the first occurrence. But if all rules end before DTSTART, drop that occurrence too, as other
+            // calendar programs do.
             begins |= rule.until >= series.first;
             if rule.until >= series.first.max(from) {
                 self.expand_rule(line, &rule, series, from, until, &mut times)?;

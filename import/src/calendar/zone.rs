@@ -191,7 +191,7 @@ fn parse_offset(line: &Line) -> Result<Offset, Problem> {
 /// Returns `None` if there are no changes, or if they have more distinct offsets than TZif can hold.
 fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     let last = changes.last()?.after.seconds();
-    // In TZif, the first offset applies before the first clock change.
+    // In TZif, the first offset in this list applies to all times before the first clock change.
     let mut offsets = vec![changes.first()?.before];
     let mut kinds = Vec::with_capacity(changes.len());
     for change in changes {

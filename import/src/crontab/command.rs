@@ -1,4 +1,4 @@
-//! Commands and variables, which crontabs and anacrontabs treat alike.
+//! Imports a job's command and environment variables. These work the same way in crontabs and anacrontabs.
 
 use crate::plan::JobDraft;
 use crate::shell;

@@ -154,8 +154,8 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
         ..LENIENT
     };
     let (fields, ..) = library.read(text)?;
-    // If a local time occurs twice, node-cron picks the later instant in zones east of Greenwich. The cause is that it looks up the UTC
-    // offset as if the local time were UTC.
+    // If a local time occurs twice, node-cron picks the later instant in zones east of Greenwich. This happens because node-cron looks up
+    // the UTC offset as if the local time were UTC.
     let fold = context.zones.zone(context.zone).and_then(|zone| next_backward_clock_change(&zone, context.now));
     let fold =
         if fold.is_some_and(|fold| fold.after >= 0) { RepeatedTimePolicy::Second } else { RepeatedTimePolicy::First };

@@ -35,8 +35,8 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
         )
     };
     let mut written = vec![fields.to_native_cron()?];
-    // `29W`, `30W` and `31W` can refer to the day just after the end of a month. In that case, Quartz runs the job on the month's last day,
-    // provided that day is a Friday.
+    // `29W`, `30W` and `31W` can name the day just after the end of a month, such as 31 April. Quartz then runs the job on the month's last
+    // day (30 April), but only if that is a Friday.
     let after_last = match day {
         "29W" => Some((28, 1 << 2)),
         "30W" => Some((29, 1 << 2)),
@@ -103,7 +103,7 @@ fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     if let Some((before, rest)) = text.split_once('#') {
         let (nth, others) = rest.split_once(',').unwrap_or((rest, ""));
         let nth = WEEKDAY.parse_nth(nth, text)?;
-        // If the field lists several weekdays together with `#`, Quartz uses only the earliest weekday.
+        // If the field contains `#` and lists several weekdays, as in `FRI#2,MON`, Quartz uses only the earliest weekday (here Monday).
         let days = parse_quartz_list(&weekdays, [before, others].join(",").trim_matches(','))? >> 1;
         return Ok(Field::from_special_forms(format!("{}#{nth}", days.trailing_zeros())));
     }
@@ -115,7 +115,7 @@ fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     Ok(WEEKDAY.field_from_bits(same, parse_quartz_list(&weekdays, text)? >> 1))
 }
 
-/// Validates the year field. It needs no translation, because it has the same meaning in our cron syntax.
+/// Validates the year field. The field needs no translation, because Quartz and our cron syntax interpret years in the same way.
 fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
     let valid = text.split([',', '-', '/']).all(|year| year == "*" || year.parse::<u16>().is_ok());
     match text {

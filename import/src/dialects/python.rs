@@ -100,7 +100,8 @@ fn parse_keyword_arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationE
     Ok(found)
 }
 
-/// Shortens full weekday names to three letters. This is needed because Celery accepts both forms.
+/// Shortens full weekday names to three letters, such as `monday` to `mon`. Celery accepts both forms, so the importer must accept both
+/// too.
 fn abbreviate_weekdays(text: &str) -> String {
     let mut short = text.to_ascii_lowercase();
     for name in WEEKDAY_NAMES {
@@ -164,8 +165,8 @@ fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<
     if first <= last {
         return Ok(unit.field_from_bits(item, range_bits(first, last, step)));
     }
-    // The range wraps around the end of the field. croniter carries the step across the wrap only if the step jumps past the field's end.
-    // Otherwise it restarts at the field's lowest value.
+    // The range wraps around, as in `22-2`. If a step jumps past the field's end, croniter counts the rest of that step from the start of
+    // the field. Otherwise it restarts at the field's lowest value.
     let before = range_bits(first, unit.most, step);
     let highest = 63 - before.leading_zeros() as u8;
     let (left, size) = (unit.most - highest, unit.most - unit.least + 1);

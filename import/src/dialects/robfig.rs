@@ -8,7 +8,7 @@ use sched_core::schedule::{
     to_unix_seconds,
 };
 
-/// Translates an expression with five fields. For Dkron, the expression has six fields that start with the seconds.
+/// Translates a cron expression. It has five fields, except that Dkron adds a leading field for the seconds.
 pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translation, TranslationError> {
     for prefix in ["CRON_TZ=", "TZ="] {
         if let Some(rest) = text.strip_prefix(prefix) {

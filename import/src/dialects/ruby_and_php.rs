@@ -170,7 +170,7 @@ fn parse_week_filter(text: &str) -> Option<WeekFilter> {
 }
 
 /// Returns the policy for local times that occur twice when the clock is set back. The fugit library skips a run that has the same local
-/// time as the previous run. So fugit repeats the runs in the repeated period only if there are at least two of them.
+/// time as the previous run. So a job runs again in the repeated period only if that period contains at least two of the job's run times.
 fn fugit_repeated_time_policy(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> RepeatedTimePolicy {
     let zone = context.zones.zone(zone.unwrap_or(context.zone));
     let Some(fold) = zone.and_then(|zone| next_backward_clock_change(&zone, context.now)) else {
@@ -242,8 +242,9 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     let (mut days, days_fail) = parse_php_field(&MONTH_DAY, day)?;
     let (mut weekdays, weekdays_fail) = parse_php_field(&PHP_WEEKDAY, weekday)?;
     let mut both = is_wildcard(day) || is_wildcard(weekday);
-    // If one of the two day fields makes the PHP library fail, a match in the other day field does not start the job. So the failing field
-    // alone selects the days, and the other field is replaced by a wildcard.
+    // Normally, a job starts if either the day-of-month field or the weekday field matches. But if one of these fields makes the PHP
+    // library fail, a match in the other field does not start the job. So only the failing field selects days, and the other field is
+    // replaced by a wildcard.
     if !both && (days_fail || weekdays_fail) {
         both = true;
         if !days_fail {
@@ -358,8 +359,7 @@ fn parse_php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, Translat
     if ends.0 < unit.least || ends.0 > ends.1 {
         return Ok(None);
     }
-    // A step that exceeds the field's maximum selects a single value. Its offset from the field's minimum is the step modulo the number of
-    // values in the field.
+    // If the step exceeds the field's maximum, the PHP library selects a single value: the field's minimum plus `step % count`.
     let count = usize::from(unit.most - unit.least) + 1;
     Ok(Some(match u8::try_from(step) {
         Ok(step) if step <= unit.most => range_bits(ends.0, ends.1, step),

@@ -1,4 +1,4 @@
-//! Calendar events of systemd: the `OnCalendar` of a timer.
+//! Translates the `OnCalendar` expressions of systemd timers. systemd calls these expressions "calendar events".
 
 use crate::error::TranslationError;
 use crate::expression::{Context, ScheduleForm, SearchBehavior, Translation};
@@ -131,8 +131,8 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
     unit.parse_field(&text, STAR_ONLY_SYNTAX)
 }
 
-/// Parses days that count from the end of the month, where `1` is the last day. An item such as `7/2` has no end, and repeats until the
-/// month ends.
+/// Parses days that count from the end of the month, where `1` is the last day. An item that has a step but no range, such as `7/2`,
+/// repeats until the month ends.
 fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
     // A day that is counted from the end of the month can be at most 28 days back, the length of the shortest month.
     let back = FieldSpec { most: 28, end: 28, ..MONTH_DAY };

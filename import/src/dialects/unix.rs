@@ -28,7 +28,8 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
     let mut fields = Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY_SUNDAY_0_OR_7, |unit, text| {
         text.split(',').map(|item| parse_vixie_list_item(unit, item, is_debian)).collect()
     })?;
-    // A day must match both day fields if either begins with a star, even `*/2`.
+    // If the day-of-month field or the weekday field begins with `*`, a day must match both fields. This also applies to a step such as
+    // `*/2`.
     fields.both = day.starts_with('*') || weekday.starts_with('*');
     let clock = if minute.starts_with('*') || hour.starts_with('*') {
         (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)

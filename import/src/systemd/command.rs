@@ -322,7 +322,7 @@ fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Ve
 pub(super) enum Escapes {
     /// Escapes as in C; unknown escapes are errors.
     Strict,
-    /// Escapes as in C; unknown escapes are kept. Used for command lines.
+    /// A backslash starts an escape sequence, as in C. Unknown sequences are kept unchanged. Used for command lines.
     Lenient,
     /// A backslash makes the next character literal, and unclosed quotes are allowed. Used for the values of variables.
     Plain,

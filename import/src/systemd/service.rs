@@ -152,7 +152,8 @@ fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft)
     if !is_oneshot && count("ExecStartPost") > 0 {
         draft.report_difference("ExecStartPost runs beside ExecStart there; here after its successful end");
     }
-    // A oneshot service counts as starting until it exits, so the start timeout limits it. Other types use `RuntimeMaxSec`.
+    // The time limit of a oneshot service is its start timeout, because systemd treats such a service as starting until it exits. Other
+    // service types use `RuntimeMaxSec`.
     let names: &[&str] = if is_oneshot { &["TimeoutSec", "TimeoutStartSec"] } else { &["RuntimeMaxSec"] };
     let parse = |text: &str| {
         if text == "infinity" { Some(0) } else { parse_time_span(text) }

@@ -170,7 +170,8 @@ impl<'a> Units<'a> {
             files.flatten().flatten()
         };
         // If several drop-ins have the same file name, only one applies. Drop-ins for all units (`service.d`, `timer.d`) have the lowest
-        // precedence. Among the rest, the search path decides. In a tie, the folder with the more specific name wins.
+        // precedence. Among the rest, the drop-in that comes first in systemd's search path wins. In a tie, the folder with the more
+        // specific name wins.
         let mut drop_ins: Vec<&&File> = in_folders("d").collect();
         drop_ins.sort_by_key(|file| (file.name(), matches!(file.folder(), "service.d" | "timer.d"), search_rank(file)));
         drop_ins.dedup_by_key(|file| file.name());
@@ -315,8 +316,8 @@ impl Unit {
         self.parse(section, name, parse_flag).unwrap_or(false)
     }
 
-    /// Returns whether a boolean setting is on. The importer supports the setting only if it is off, and otherwise reports it later as not
-    /// imported.
+    /// Returns whether a boolean setting is on. Use this for features that the importer does not support. If the setting is off, it is
+    /// marked as handled. If it is on, it is later reported as not imported.
     pub(super) fn accept_off(&self, section: &str, name: &str) -> bool {
         let is_on = self.flag(section, name);
         self.parse(section, name, |text| parse_flag(text).filter(|is_on| !is_on));

@@ -1,8 +1,8 @@
 //! `ApplyApp` keeps the stored tasks in line with the periodic jobs that an application declares in its code.
 //!
-//! No version of an application counts as newer than another, because a rollback brings back an old version. Instead, the tasks change only
-//! when all workers of the application have the same version. Workers keep repeating the call. A repeated call completes an interrupted
-//! change, and undoes an outdated change that arrived late.
+//! The cluster cannot simply prefer the application's newest version, because a rollback brings back an old one. Instead, the tasks change
+//! only when all workers of the application have the same version. Workers keep repeating the call. A repeated call completes an
+//! interrupted change, and undoes an outdated change that arrived late.
 
 use super::CallerApi;
 use super::access::secrets::namespace_or_default;
@@ -30,7 +30,7 @@ use tonic::Code;
 
 /// Key of the label that names the application to which a worker or task belongs.
 const APP_LABEL: &str = "app";
-/// Label that says which version of the periodic tasks a worker has.
+/// Key of the worker label that holds the version of the application's periodic task definitions.
 const VERSION_LABEL: &str = "app-version";
 /// Maximum number of task names to scan under the application's prefix. The limit leaves room for its old and new tasks, and for unrelated
 /// tasks with the same prefix.
@@ -55,7 +55,7 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
             return Ok(ApplyAppReply { waiting_for, ..ApplyAppReply::default() });
         }
         match rehearse_and_propose(api, items, now).await {
-            // Another worker of the application may have made the change first, so plan again.
+            // Another worker of the same application may have just changed these tasks, so compute the required changes again.
             Err(ApiError(status))
                 if matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition)
                     && tries.next().is_some() => {}
@@ -83,7 +83,8 @@ fn check_and_label_tasks(call: &mut ApplyAppRequest) -> Result<BTreeSet<String>,
         if namespace_or_default(task.namespace.clone()) != call.namespace {
             return invalid("namespace", &format!("{:?}, as in the call", call.namespace));
         }
-        // Only periodic tasks are allowed: a one-time task would be created and run again after retention has deleted it.
+        // Allow only periodic tasks. Retention eventually deletes a one-shot task, and the next `ApplyApp` call would then create and run
+        // it again.
         let form = task.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
         if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_))) {
             return invalid("schedule", "cron, every or rrule");
@@ -112,8 +113,8 @@ async fn plan_changes(
         items.extend(plan.items);
     }
     let view = api.replica.view();
-    // Dequeue obsolete tasks only if the scheduler is not shut down. During a shutdown the dequeue commands wait in the spool, so each
-    // repeated call would add them again.
+    // Do not dequeue obsolete tasks while the scheduler is shut down. The dequeue commands would wait in the spool, and each repeated call
+    // would add the same commands again.
     if state::read_counters_and_flags(&view).or_stop().shutdown.is_none() {
         for (id, name) in
             find_stored_tasks(&view, call).or_stop()?.into_iter().filter(|(_, name)| !names.contains(name))

@@ -1,7 +1,7 @@
-//! Admission of client calls, and leader forwarding: passing a call to the leader if another node leads.
+//! Admits client calls, and forwards them to the leader if this node is not the leader.
 //!
-//! A call is forwarded at most once, without decoding it, and with the caller's token. Every response names the leader, so that the client
-//! calls it directly next time.
+//! A call is forwarded at most once. The forwarding node does not decode the call, and passes on the caller's token. Every response names
+//! the leader, so that the client can call the leader directly next time.
 
 use super::ApiContext;
 use crate::auth::Caller;

@@ -26,7 +26,8 @@ fn read_page(
     mut after: Vec<u8>,
     limit: usize,
 ) -> Result<ListGroupsReply, StorageFault> {
-    // Scan only the caller's namespaces. The cursor contains the last key read, so it would otherwise leak names from other namespaces.
+    // Scan only the caller's namespaces. A wider scan would leak names from other namespaces, because the reply's cursor contains the last
+    // key that was read.
     let ranges = match access.rights.all_namespaces().names() {
         Some(names) => names.iter().map(|name| keys::Group::with(name).all()).collect(),
         None => vec![keys::Group::all()],

@@ -149,7 +149,8 @@ impl GrpcServices {
         }
     }
 
-    /// Passes a gRPC call to the service that its request path names. The call need not arrive on a network connection of its own.
+    /// Passes a gRPC call to the service that its request path names. The call can come from the network, or from this node's own HTTP API
+    /// or dashboard.
     pub(crate) async fn route(&self, request: Request<Body>) -> Response<Body> {
         match Service::from_path(request.uri().path()) {
             Some(service) => self.handle(service, request).await,

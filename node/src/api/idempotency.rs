@@ -29,7 +29,7 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
-    /// Takes the request key out of a message.
+    /// Creates the context for `request`, and moves the request key from that message into the context.
     ///
     /// # Errors
     /// Fails if the message has no valid request key.
@@ -37,7 +37,7 @@ impl RequestContext {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
             key: Some(key),
-            // Equal messages have equal encodings, because their maps are sorted.
+            // Equal requests get the same hash, because their map fields are encoded in sorted order.
             content: hash::stable_hash(&request.encode_to_vec()),
             ..Self::without_key(caller)
         })

@@ -30,7 +30,8 @@ const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 pub(crate) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Time limit for a search. After this time, the search returns what it has found so far.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
-/// A search reads at least this many non-matching records before it may time out, so that small clusters always get complete pages.
+/// Minimum number of non-matching records that a search reads before it may time out. With this minimum, searches in small clusters always
+/// return complete pages.
 const SEARCHED_RECORDS_MIN: usize = 256;
 
 pub(crate) fn page_size(limit: u32) -> Result<usize, Status> {
@@ -140,8 +141,8 @@ struct RunFilter {
 }
 
 impl RunFilter {
-    /// Whether the list includes child runs. Usually it shows only their parent. A filter by worker or by the state LOST includes the
-    /// children, because it cannot match a parent.
+    /// Whether the list includes child runs. Usually the list shows a parent run in place of its children. Children are included when
+    /// filtering by worker or by the state LOST, because these filters never match a parent run.
     fn includes_children(&self) -> bool {
         self.parent.is_some() || !self.worker.is_empty() || self.states == [RunState::Lost]
     }
@@ -169,7 +170,7 @@ pub(crate) fn position_at(due: Timestamp) -> Position {
 }
 
 /// Returns up to `limit` runs between two positions, latest due time first. It reads every index that can contain runs in `states`, or all
-/// indexes if `states` is empty. The result may therefore include runs in other states.
+/// indexes if `states` is empty. An index can cover several states, so the result may include runs in states that were not requested.
 fn scan_latest_runs(
     view: &impl View,
     states: &[RunState],

@@ -31,8 +31,8 @@ const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a busy or absent worker is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// If a worker disconnects while a reader is following an attempt's output, the reader waits this long for the worker to reconnect. This is
-/// longer than the worker's lease.
+/// If a worker disconnects while a reader is following an attempt's output, the reader waits this long for the worker to reconnect. This
+/// timeout is longer than the worker's lease.
 const WORKER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of bytes that a caller can request from the end of the output (`LogsRequest.tail`). These bytes are kept in memory while
 /// the output is read.
@@ -142,7 +142,8 @@ impl Reader {
     }
 
     /// Sends the last `bytes` bytes of the output, then keeps sending new output if `follow` is set. If the worker reports the output's
-    /// size, earlier bytes are skipped. Otherwise the whole output is read, which is cheap because such workers keep little output.
+    /// size, earlier bytes are skipped. If the worker reports no size, the whole output is read. Reading it all is cheap, because workers
+    /// that report no size keep little output.
     async fn send_tail(&self, bytes: u64) -> Result<(), Status> {
         let attempt = self.wait_for_attempt().await?;
         let (mut offset, mut kept, mut ended) = (0, VecDeque::new(), attempt == 0);
@@ -315,7 +316,7 @@ impl Reader {
         };
         let answer = timeout(wait + ANSWER_TIMEOUT, link.request_output(&run.namespace, request)).await;
         let mut chunk = answer.map_err(|_| OutputError::Unreachable)??;
-        // Truncate replies that are larger than requested, to limit the size of the reader's messages.
+        // Truncate the chunk if the worker sent more than was requested. This limits the size of the messages that are sent to the client.
         if chunk.data.len() > LOGS_CHUNK_BYTES_MAX {
             chunk.data.truncate(LOGS_CHUNK_BYTES_MAX);
             chunk.next_offset = chunk.offset + chunk.data.len() as u64;
@@ -357,8 +358,8 @@ fn find_attempt(run: &Run, attempt: u32) -> Option<&Attempt> {
     run.attempts.get(at)
 }
 
-/// Returns the output stored in the run's record. The record contains only the end of the newest attempt's output. A short output fits
-/// completely.
+/// Returns the output stored in the run's record. The record holds only the last part of the newest attempt's output, or the whole output
+/// if it is short.
 fn piece_from_record(tail: Option<Vec<u8>>, bytes_max: usize) -> OutputPiece {
     let output = Bytes::from(tail.unwrap_or_default());
     let tail_only = output.is_empty() || output.len() >= bytes_max;

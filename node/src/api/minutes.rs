@@ -31,8 +31,8 @@ const SAMPLE_SIZE: u64 = 2000;
 const SAMPLE_PASSES: usize = 16;
 /// Time limit for reading tasks for the forecast. For tasks that were not read in time, the number of starts is estimated.
 const FORECAST_TIME_MAX: Duration = Duration::from_millis(200);
-/// A forecast that reads every task ignores `FORECAST_TIME_MAX` until it has counted this many run starts. This gives small clusters exact
-/// figures even on a busy machine.
+/// In a small cluster, the forecast reads every task instead of a sample. It then ignores the time limit `FORECAST_TIME_MAX` until it has
+/// counted this many run starts, so that the figures are exact even on a busy machine.
 const COUNTED_STARTS_MIN: usize = 200_000;
 /// Maximum number of run starts that are counted individually for one task. Any further starts are extrapolated at the same rate.
 const COUNTED_STARTS_PER_TASK_MAX: usize = 1500;
@@ -44,7 +44,7 @@ const FORECAST_TTL: Duration = Duration::from_secs(60);
 pub(crate) struct Forecast(Mutex<Option<CachedForecast>>);
 
 struct CachedForecast {
-    /// The time at which the forecast was computed, measured since boot.
+    /// When the forecast was computed, as a time since boot.
     at: Duration,
     until: Timestamp,
     ahead: ExpectedStarts,
@@ -79,7 +79,7 @@ pub(crate) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) ->
     })
 }
 
-/// Returns the totals for the past minutes and the current minute in the time range.
+/// Returns the totals for each minute in the time range, up to and including the current minute.
 fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, StorageFault> {
     let (first, end) = Key::minutes_range(start_of_minute(from), to);
     let mut minutes = Vec::new();
@@ -138,7 +138,7 @@ fn compute_expected_starts(
                 break;
             }
             seen += 1;
-            // Most tasks are not due within the range, so their definitions need not be read.
+            // Skip tasks that are not due within the time range. This avoids reading the definitions of most tasks.
             if status.pause.is_none() && !matches!(status.next, NextRun::At(at) if at < to) {
                 continue;
             }
@@ -190,7 +190,7 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
     let mut tasks: Vec<(TaskId, TaskStatus)> = Vec::new();
     for n in 0..SAMPLE_SIZE {
         let after = tasks.last().map_or(0, |(id, _)| id.0 + 1);
-        // A restore leaves a gap in the task ids. Once the sample has passed the gap, add the size of the gap to each sampled id.
+        // A restore leaves a gap in the task ids. Once sampling reaches the ids above the gap, add the size of the gap to each sampled id.
         let skipped = if after > used + 1 { meta.skipped_task_ids } else { 0 };
         // Task ids are far below 2^53, so `used * n` cannot overflow.
         let first = TaskId((skipped + used * n / SAMPLE_SIZE).max(after));

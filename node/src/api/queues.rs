@@ -32,7 +32,7 @@ pub(crate) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<Lis
     offload(move || read_page(&view, &namespaces, &after, limit).or_stop()).await
 }
 
-/// Returns a page of the queues whose keys follow `after`. A `None` in `namespaces` means all namespaces.
+/// Returns one page of queues, starting after the key `after`. A `None` in `namespaces` means all namespaces.
 fn read_page(
     view: &impl View,
     namespaces: &[Option<String>],
@@ -88,7 +88,7 @@ fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
     queues.map(move |name| Key::Queue(namespace, name).encode())
 }
 
-/// Maps each queue's key to the due time of its oldest ready or blocked run. This is computed on demand, because an index by queue would
+/// Maps each queue's key to the due time of its oldest ready or blocked run. The map is computed on demand, because an index by queue would
 /// add two writes per job.
 fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageFault> {
     let mut oldest = BTreeMap::new();

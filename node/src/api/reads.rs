@@ -1,8 +1,8 @@
 //! Handlers that read a single task or run, or wait for it to end. Reads are linearizable: a quorum first confirms that this node is up to
 //! date.
 //!
-//! The caller's rights are read from the same tables as the reply. Tasks and runs outside the caller's namespaces are reported as not
-//! found.
+//! A handler uses the same view of the tables to check the caller's rights and to build the reply. Tasks and runs outside the caller's
+//! namespaces are reported as not found.
 
 use super::tasks::warnings;
 use super::{ApiContext, CallerApi, redact};
@@ -191,7 +191,8 @@ pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
     Ok(ExplainReply { lines })
 }
 
-/// Reads a task with its next occurrence, taking its pause and calendars into account. This searches the schedule, so it blocks.
+/// Reads a task and computes its next occurrence, taking the task's pause and calendars into account. This function blocks while it
+/// searches the schedule.
 pub(crate) fn read_task_with_next_occurrence(
     view: &impl View,
     zones: &SystemZones,
@@ -224,8 +225,7 @@ pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
     task
 }
 
-/// Completes the reply after a task was changed. It adds the task's time zone, and shows how the task's pause and calendars affect the next
-/// run.
+/// Adds details to the reply for a call that changed a task: the task's time zone, and how a pause or a calendar affects its next run.
 pub(crate) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
     let (view, zones, access, id) =
         (api.replica.view(), api.zones.clone(), api.caller.access.clone(), TaskId(reply.id));
@@ -267,7 +267,7 @@ pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> 
         WaitTarget::Task(task) => task,
         WaitTarget::Run(run) => run.task,
     });
-    // The result of the run may be among the delayed proposals, so propose them now.
+    // The leader may already have the run's result, but be waiting to propose it to the log. So flush the delayed proposals now.
     api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
     let mut refused = pin!(wait_for_revocation(api, api.caller.principal, Call::Wait));

@@ -18,7 +18,7 @@ pub(crate) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSp
     spec
 }
 
-/// Returns a run as the caller may see it. Its parameters can be secret, like the other inputs of a task.
+/// Hides a run's parameter values unless the caller may read them. Like a task's other inputs, parameters can contain secrets.
 pub(crate) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
     if !access.rights.has_role(Role::Runner, namespace, run.task_name.as_deref()) {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
@@ -26,7 +26,8 @@ pub(crate) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> 
     run
 }
 
-/// Returns the result of a run as the caller may see it. Results are hidden like inputs, because they are the input of downstream runs.
+/// Returns the result of a run as the caller may see it. A result becomes the input of downstream runs, so it is hidden from callers who
+/// may not see inputs.
 pub(crate) fn redact_result(access: &Access, namespace: &str, result: Vec<u8>) -> Vec<u8> {
     if result.is_empty() || access.rights.can_read_sensitive_values(namespace) { result } else { REDACTED_VALUE.into() }
 }

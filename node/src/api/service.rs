@@ -161,8 +161,8 @@ serve! {
         let mut metadata = request.metadata().clone();
         let (api, call) = self.split(request)?;
         members::change_membership(&api, call).await?;
-        // Allow the request for the node list to be forwarded, even if this call was already forwarded once. The leader knows the most
-        // about the nodes, and the change may have made another node the leader.
+        // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was already forwarded once. The leader
+        // has the best information about the nodes, and after the membership change another node may be the leader.
         metadata.remove(FORWARDED_FOR);
         Ok(Response::new(overview::list_nodes(&self.api, &metadata).await))
     }

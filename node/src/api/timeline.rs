@@ -81,8 +81,8 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
 /// The runs in a time range, grouped by task, and the tasks that are due in that range.
 #[derive(Default)]
 struct TimelineRows {
-    /// Tasks in order of priority, in case not all fit into the reply. Tasks with failures come first, then tasks with the latest runs,
-    /// then tasks that are due. A due task is paired with its key in the waiting queue.
+    /// The tasks, most important first, because the reply may not have room for all of them. Tasks with failures come first, then tasks
+    /// with the latest runs, then tasks that are due. A due task is paired with its key in the waiting queue.
     order: Vec<(TaskId, Option<Vec<u8>>)>,
     rows: HashMap<TaskId, Row>,
     /// Whether reading stopped at a limit, so that more runs or tasks may exist.
@@ -179,8 +179,8 @@ impl TimelineRows {
             }
         }
         if past.order.len() > INDEX_PAGE_SIZE {
-            // There may be too many tasks to read. If a task has had only its first run, move it to the end of the list, so that one-time
-            // jobs do not displace recurring tasks.
+            // There may be too many tasks to read. Move the tasks that have run only once to the end of the list, so that one-time jobs do
+            // not displace recurring tasks.
             past.order.sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
         past.merges_jobs = true;

@@ -79,8 +79,8 @@ pub(crate) async fn stream_events(
         }
     }
     if let Some(place) = place {
-        // Wait only for a limited time, because the event id may come from another cluster. If this node does not reach that id in time,
-        // the watcher gets a reset event.
+        // Wait until this node has caught up to the requested event id. The wait needs a timeout, because the id may come from another
+        // cluster. If the wait times out, the watcher gets a reset event.
         let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(place)).await;
     }
     let watcher = Watcher {
@@ -132,7 +132,7 @@ impl Watcher {
                 continue;
             }
             tokio::select! {
-                // The sender lives as long as this node, so the wait cannot fail.
+                // `changed` cannot fail, because the channel's sender lives as long as this node.
                 _ = changes.changed() => {}
                 () = &mut heartbeat => return Ok(vec![build_watch_event(self.place, None)]),
                 () = self.api.stopping.cancelled() => return Err(status::node_stopping()),

@@ -1,9 +1,9 @@
 //! Rejects requests that a browser sends on behalf of another site's page.
 //!
 //! A browser lets any page post a form to any address, including this machine's own. If an attacker's domain resolves to 127.0.0.1 (DNS
-//! rebinding), its pages can send any request. Such requests have the attacker's domain as `Host` or `Origin`, and cannot use HTTP/2
-//! without TLS. So each request must name this node, and gRPC paths accept only gRPC calls. One exception: a link on another site's page
-//! may open a page of the dashboard.
+//! rebinding), the attacker's pages can send any request to this node. Such requests have the attacker's domain as `Host` or `Origin`, and
+//! cannot use HTTP/2 without TLS. So the `Host` and `Origin` headers must name this node, and gRPC paths accept only gRPC calls. One
+//! exception: a link on another site's page may open a page of the dashboard.
 
 use crate::config::Config;
 use axum::http::header::{CONTENT_TYPE, HOST, ORIGIN};

@@ -1,8 +1,8 @@
 //! A semaphore that gives its permits to the waiting clients in turn.
 //!
-//! The runtime executes tasks first come, first served. If one client sent thousands of calls at once, other clients and workers would have
-//! to wait until all of these calls were authenticated, decoded and checked. To prevent that, only a few calls do this work at a time. The
-//! remaining calls wait for a permit, which costs next to nothing.
+//! The async runtime executes its tasks in the order in which they arrive. If one client sent thousands of calls at once, other clients and
+//! workers would have to wait until all of these calls were authenticated, decoded and checked. To prevent that, only a few calls do this
+//! work at a time. The remaining calls wait for a permit, and waiting costs next to nothing.
 
 use parking_lot::Mutex;
 use sched_raft::{CommandOrigin, FairQueue, Ticket};
@@ -11,8 +11,8 @@ use std::ops::Deref;
 use std::pin::Pin;
 use tokio::sync::oneshot;
 
-/// Number of calls that the authenticator processes concurrently. A few are enough: a call computes for only microseconds before it waits
-/// for the log.
+/// Number of calls that the authenticator processes concurrently. A small number is enough, because a call uses the CPU for only
+/// microseconds and then waits for the Raft log.
 const PERMITS_DEFAULT: usize = 16;
 
 /// A semaphore that shares its permits fairly.
@@ -43,7 +43,8 @@ impl FairSemaphore {
         Self::acquire_owned(self, flow).await
     }
 
-    /// Waits for a permit. The permit stores `this`, so passing an `Arc` gives a permit that borrows nothing.
+    /// Waits for a permit. `this` is a reference or an `Arc` to the semaphore, and the permit holds on to it. Pass an `Arc` to get a permit
+    /// that does not borrow the semaphore.
     pub(crate) async fn acquire_owned<S: Deref<Target = Self>>(this: S, flow: CommandOrigin) -> Permit<S> {
         let (ticket, granted) = {
             let mut state = this.state.lock();
@@ -57,7 +58,7 @@ impl FairSemaphore {
         };
         // Create the permit before waiting, so that a cancelled call drops it and thereby leaves the queue.
         let permit = Permit { semaphore: this, ticket: Some(ticket) };
-        // The wait cannot fail: the sender leaves the queue only when the permit is granted.
+        // The wait cannot fail, because the channel's sender stays in the queue until the permit is granted.
         let _ = granted.await;
         permit
     }
@@ -94,8 +95,8 @@ impl<S: Deref<Target = FairSemaphore>> Drop for Permit<S> {
             return;
         };
         drop(state);
-        // Ignore a send error. It means that the next waiter was just cancelled, and dropping that waiter's `Permit` wakes the waiter after
-        // it.
+        // Ignore a send error, which means that the chosen waiter was just cancelled. When the cancelled waiter's `Permit` is dropped, it
+        // wakes the next waiter in line.
         let _ = next.send(());
     }
 }

@@ -5,11 +5,12 @@
 //! revocation therefore takes effect as soon as it is acknowledged, even on a node that lags behind. Long-lived calls are rechecked
 //! regularly ([`wait_for_revocation`]).
 //!
-//! A follower forwards a call with the caller's token, and the leader checks it like any other call. There is no identity header to forge.
-//! Headers that state a call's origin are trusted only on a connection from a cluster member.
+//! A follower forwards a call with the caller's token, and the leader checks the forwarded call like any other call. The leader takes the
+//! caller's identity from the token, not from a separate header that could be forged. Headers that state a call's origin are trusted only
+//! on a connection from a cluster member.
 //!
-//! A member's own calls need no valid token, because its node key already proves its identity. This matters when the cluster key changes,
-//! because members receive the new key at different times.
+//! A member's own calls need no valid token, because its node key already proves its identity. This exception matters when the cluster key
+//! changes, because members receive the new key at different times.
 
 pub(crate) mod cross_site;
 pub(crate) mod effort;
@@ -81,7 +82,7 @@ impl Caller {
         Self { principal: access.principal, access, address: None, trace: None }
     }
 
-    /// Checks against the tables in `view` that the caller may make `call`, and returns the caller's rights.
+    /// Reads the caller's rights from `view`, checks that they allow `call`, and returns them.
     ///
     /// # Errors
     /// Fails if the token was revoked or has expired since the call arrived.

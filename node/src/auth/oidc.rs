@@ -1,7 +1,7 @@
 //! The client side of OpenID Connect: discovery, and the code flow with PKCE.
 //!
 //! Nothing is cached. People sign on only about twice a day, so a node can fetch the provider's URLs and keys each time. Key rotation
-//! therefore needs no special handling. Errors are messages for the person in front of the browser.
+//! therefore needs no special handling. Error messages are meant for the person who is signing on.
 
 mod id_token;
 
@@ -86,7 +86,7 @@ pub(crate) async fn discover(issuer: &str) -> Result<Discovery, String> {
 impl Discovery {
     /// Returns the URL of the provider's login page, where a sign-on begins.
     pub(crate) fn authorization_url(&self, provider: &Provider, challenge: &Challenge) -> Result<Url, String> {
-        // Filter the standard scopes, because some providers reject a scope that they do not know.
+        // Leave out the standard scopes that the provider does not support, because some providers reject unknown scopes.
         let usual = ["email", "profile", "groups"].into_iter().filter(|scope| match &self.scopes_supported {
             Some(known) => known.iter().any(|known| known == scope),
             None => *scope != "groups",

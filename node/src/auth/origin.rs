@@ -1,7 +1,7 @@
 //! The origin of a call, used for fair queuing between clients.
 //!
 //! All calls with the same access token have the same origin, even on different connections. Callers with the cluster key are told apart by
-//! their connections. A forwarded call keeps the origin from the node that received it.
+//! their connections. A forwarded call keeps the origin that the first node assigned to it.
 
 use crate::shared::SharedNodeState;
 use futures::task::AtomicWaker;
@@ -61,8 +61,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Returns a new connection. Its origin, the key for fair queuing, is the node id plus a sequence number. Node ids are random, so
-    /// origins from different nodes do not collide.
+    /// Creates a connection. Fair queuing identifies the connection by its `origin`, which is the node id plus a sequence number. Node ids
+    /// are random, so origins from different nodes do not collide.
     pub(crate) fn new(shared: &SharedNodeState, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -75,8 +75,8 @@ impl Connection {
         })
     }
 
-    /// Returns a virtual connection that represents all connections that use one token. Its origin, the key for fair queuing, is the same
-    /// on every node.
+    /// Returns a virtual connection that represents all connections that use one token. The virtual connection's origin (its key for fair
+    /// queuing) is the same on every node.
     pub(crate) fn for_token(id: u64) -> Self {
         Self { origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())), ..Self::default() }
     }
@@ -171,8 +171,8 @@ impl CallSource {
         }
     }
 
-    /// Takes a permit for a call. A client may hold at most as many permits as remain free, so that permits are always left for other
-    /// clients.
+    /// Takes a permit for a call. Rejects the call if its client already holds more permits than are still free. This leaves permits for
+    /// other clients.
     pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<CallPermit, &'static str> {
         let permit = calls.clone().try_acquire_owned();
         let permit = permit.map_err(|_| "too many calls are in progress on this node")?;

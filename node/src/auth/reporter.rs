@@ -121,7 +121,7 @@ async fn send_report_to_leader(shared: &SharedNodeState, report: ReportRequest) 
     }
 }
 
-/// Records the report of a node.
+/// Records a cluster member's report, which lists events such as used tokens and rejected calls.
 ///
 /// # Errors
 /// Fails if this node is not the leader, or if the outcome of the proposal is unknown.

@@ -14,7 +14,7 @@ use sched_proto::{params, redact};
 ///
 /// # Errors
 /// Fails if the task breaks a namespace rule. The error names the rule and what it allows. Also fails if the task contains a redaction
-/// placeholder instead of a real value, as in the copy that viewers see.
+/// placeholder instead of a real value. Such placeholders appear when a task is shown to a user with the viewer role.
 pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Rejection> {
     let action = Action::decode(&spec.action.bytes)?;
     redact::check_not_redacted(&action, &spec.policy)?;

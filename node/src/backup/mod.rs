@@ -1,4 +1,4 @@
-//! Backups: a consistent copy of the state in one file, which [`restore`](crate::restore) makes a new cluster from.
+//! A backup is a single file with a consistent copy of the state. [`restore`](crate::restore) creates a new cluster from this file.
 //!
 //! ```text
 //! "sched backup 1\n"
@@ -105,7 +105,7 @@ pub(crate) async fn open_backup_stream(
     }
     let message = call.into_inner();
     let shared = shared.clone();
-    // Create the copy inside the stream, so that the reply can start before the copy is ready.
+    // Copy the state only when the stream is first polled, so that the reply can start before the copy is ready.
     let copy = stream::once(async move {
         reporter::report_backup(&shared, &caller, &message).await;
         StateCopy::create(&shared, &message).await.map(StateCopy::into_chunks)

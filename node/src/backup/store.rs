@@ -125,7 +125,8 @@ fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
     Ok((Arc::new(store), path))
 }
 
-/// Downloads the backup `BUCKET/FILE`, or the newest backup in `BUCKET/FOLDER`. Writing to `to` blocks the thread.
+/// Downloads a backup into the writer `to`. `place` is either `BUCKET/FILE`, or `BUCKET/FOLDER` for the newest backup in that folder. The
+/// writes block the thread.
 ///
 /// # Errors
 /// Fails if the store rejects the request or the copy cannot be written. Also fails if the folder contains no backup, or contains backups

@@ -6,7 +6,8 @@ use serde::Serializer;
 use std::fs;
 use std::path::Path;
 
-/// Default share of the available memory: an eighth. Other nodes and the processes of runs need memory, too.
+/// By default, the `memory` setting is an eighth of the available memory. This leaves room for other nodes on the machine, and for the
+/// processes that runs start.
 const DEFAULT_SHARE_DIVISOR: u64 = 8;
 /// Upper bound for the `memory` setting, in MiB. It is more than any node can use.
 const MIB_MAX: u64 = 1 << 20;

@@ -262,8 +262,8 @@ impl Config {
         self.is_local() && hosts.all(|host| is_loopback(&format!("{host}:0")))
     }
 
-    /// Prevents task commands from running under the node's user id. Personal clusters are exempt: a cluster started by `schednode dev`, or
-    /// a cluster used only from this machine.
+    /// Prevents task commands from running under the node's user id. The restriction does not apply if the cluster was started by
+    /// `schednode dev`, or is used only from this machine.
     ///
     /// # Errors
     /// Fails if the settings allow commands that a node must not run.
@@ -300,8 +300,8 @@ impl Config {
     }
 }
 
-/// Returns the address to listen on. If `value` is `None`, it uses `port_default` and the local IP address at which the nodes in `join` can
-/// reach this node.
+/// Returns the address to listen on. If `value` is `None`, it uses the port `port_default`, and picks a local IP address that the nodes in
+/// `join` can reach.
 fn bind_address(
     setting: &'static str,
     value: Option<String>,
@@ -402,7 +402,8 @@ fn parse_disk_reserve(value: &str) -> Result<u64, ConfigError> {
 #[cfg(test)]
 mod tests;
 
-/// Returns the ordinal `N` if `name` is the pod name `<set>-N` in a StatefulSet. Returns `None` for any other name.
+/// Extracts the number from the name of a pod in the StatefulSet `set`. For example, if `set` is `sched`, the name `sched-2` gives 2.
+/// Returns `None` if `name` does not have this form.
 pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
     let digits = name.strip_prefix(set)?.strip_prefix('-')?;
     digits.parse().ok().filter(|number: &u64| number.to_string() == digits)

@@ -10,8 +10,8 @@ sched_worker::define_settings! {
     /// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A
     /// flag wins over the environment, the environment over the file.
     pub struct Settings {
-        /// Folder for all data of this node: its identity, the log, the tables, snapshots and output of tasks. The disk must not lose synced
-        /// data. There is no default, so that the folder is not lost by mistake.
+        /// Folder for all data of this node: its identity, the log, the tables, snapshots and output of tasks. The disk must not lose
+        /// synced data. There is no default, to guard against accidental data loss.
         #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
         pub data_dir: Option<PathBuf>,
 
@@ -20,7 +20,7 @@ sched_worker::define_settings! {
         pub name: Option<String>,
 
         /// Listen address for clients and workers, `host:port`. Default: port 7400, for this machine only. If `join` is set, the default
-        /// host is the local address that leads to the first node listed there.
+        /// host is the local address that this machine uses to reach the first node in `join`.
         #[arg(long, env = "SCHED_LISTEN", value_name = "HOST:PORT")]
         pub listen: Option<String>,
 
@@ -28,8 +28,8 @@ sched_worker::define_settings! {
         #[arg(long, env = "SCHED_PEER_LISTEN", value_name = "HOST:PORT")]
         pub peer_listen: Option<String>,
 
-        /// Address at which clients, workers and other nodes reach `listen`. A name is resolved for each connection. Default: the bound
-        /// address.
+        /// Address that clients, workers and other nodes use to reach the `listen` port. A host name is resolved again for each connection.
+        /// Default: the bound address.
         #[arg(long, env = "SCHED_ADVERTISE", value_name = "HOST:PORT")]
         pub advertise: Option<String>,
 
@@ -51,7 +51,8 @@ sched_worker::define_settings! {
         #[arg(long, env = "SCHED_INITIAL_CLUSTER", value_name = "HOST:PORT,…", value_delimiter = ',')]
         pub initial_cluster: Option<Vec<String>>,
 
-        /// Peer addresses of members of an existing cluster, for this new node to join. Cannot be combined with `initial_cluster`.
+        /// Makes this new node join an existing cluster. Give the peer addresses of the cluster's members. Cannot be combined with
+        /// `initial_cluster`.
         #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
         pub join: Option<Vec<String>>,
 
@@ -83,7 +84,7 @@ sched_worker::define_settings! {
         #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
         pub slots: Option<u32>,
 
-        /// Labels of the worker, `key=value`, for tasks to select by.
+        /// Labels of this node's worker, as `key=value`. Tasks use labels to select workers.
         #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
         pub labels: Option<Vec<String>>,
 
@@ -101,8 +102,8 @@ sched_worker::define_settings! {
         #[arg(long, env = "SCHED_SNAPSHOT_ENTRIES", value_name = "N", hide = true)]
         pub snapshot_entries: Option<u64>,
 
-        /// Space to keep free on the data folder's disk. If too few voters have this much free space, new work is rejected, because a full
-        /// disk stops its node. Calls that end or delete something may use the reserve. 0 disables the reserve.
+        /// Space to keep free on the data folder's disk. If too few voters have this much free space, new work is rejected, because a node
+        /// stops when its disk is full. Calls that end or delete something may use the reserve. 0 disables the reserve.
         #[arg(long, env = "SCHED_DISK_RESERVE", value_name = "SIZE")]
         pub disk_reserve: Option<String>,
 
@@ -118,13 +119,14 @@ sched_worker::define_settings! {
         pub connections_max: Option<u32>,
 
         /// Maximum number of client calls in progress; further calls are rejected with a retry delay. One connection may use at most half
-        /// of what the other connections leave free. Waiting and streaming calls have a separate limit that is twice as high. For tests.
+        /// of the capacity that other connections leave free. Waiting and streaming calls have a separate limit that is twice as high. For
+        /// tests.
         #[arg(long, env = "SCHED_CALLS_MAX", value_name = "N", hide = true)]
         pub calls_max: Option<u32>,
 
-        /// Address of a monitoring service that gets a request each minute while this node leads and the scheduler works. The service
-        /// raises an alarm when the requests stop. Give all nodes the same address: `https://hc-ping.com/…` or another service with
-        /// Healthchecks.io's convention.
+        /// URL of a monitoring service. This node pings it every minute, as long as the node is the leader and the scheduler works. The
+        /// service raises an alarm when the pings stop. Give all nodes the same URL, from Healthchecks.io (`https://hc-ping.com/…`) or a
+        /// compatible service.
         #[arg(long, env = "SCHED_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
         pub heartbeat_url: Option<String>,
     }

@@ -1,8 +1,9 @@
-//! `schednode setup` makes this machine a member of a new cluster, running a node and a worker. The system package must already be
-//! installed.
+//! `schednode setup` makes this machine a member of a new cluster. The machine then runs a node and a worker. The system package must
+//! already be installed.
 //!
-//! It writes the settings for both systemd services, starts them, and prints the command to run on the other members. It refuses to change
-//! a node that belongs to another cluster, and does not add members to an existing cluster.
+//! `schednode setup` writes the settings for the systemd services of the node and the worker, starts both services, and prints the command
+//! to run on the other members. It refuses to change a node that belongs to another cluster, and does not add members to an existing
+//! cluster.
 
 use data_encoding::BASE64;
 use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths, replace_private_file};
@@ -22,13 +23,14 @@ const PEER_PORT: u16 = crate::config::PEER_PORT_DEFAULT;
 /// Flags of `schednode setup`.
 #[derive(clap::Args, Debug)]
 pub struct SetupArgs {
-    /// Host names or IPv4 addresses of all members, three or five; set up the first host first. Default: one node, for this machine only.
+    /// Host names or IPv4 addresses of all three or five members. Start the setup on the first host listed. Default: one node, for this
+    /// machine only.
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     members: Vec<String>,
     /// Users that commands may run as on this machine, for example `root,postgres`. An admin must allow them for a namespace, too.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = parse_user_name)]
     allow_users: Vec<String>,
-    /// Reads the cluster key from standard input. The first member prints a setup command that uses this flag.
+    /// Reads the cluster key from standard input. Setting up the first member prints a command with this flag, to run on the other members.
     #[arg(long, requires = "members")]
     read_key: bool,
 }

@@ -5,10 +5,11 @@ use sched_core::alerts::problem::{ProblemId, ProblemKind};
 use sched_proto::v1::{self, Severity};
 use std::time::Duration;
 
-/// How long a fault must last before it raises an alarm. This longer period applies to faults that are expected while a node restarts or
+/// How long a fault must last before it raises an alarm. This longer period applies to faults that are normal while a node restarts or
 /// receives its first copy of the state.
 const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
-/// How long a fault must last before it raises an alarm, for faults that either clear within seconds or need an operator.
+/// How long a fault must last before it raises an alarm. This shorter period applies to faults that either clear within seconds or need an
+/// operator.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The kinds of cluster faults that the health checks detect.

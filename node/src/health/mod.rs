@@ -1,11 +1,11 @@
 //! The one definition of a healthy cluster: [`examine`] turns a [`Snapshot`] into [`Finding`]s.
 //!
 //! The findings are used in four places. `check` shows all of them, and adds expensive scans. `status` and the dashboard leave out the
-//! early warnings. The leader raises an alarm for a finding that has outlasted its grace period, because most faults end by themselves. The
-//! monitoring ping stops while a finding keeps the scheduler from starting tasks.
+//! early warnings. The leader raises alarms for findings, but first waits for a grace period, because most faults clear up on their own.
+//! Finally, no monitoring ping is sent while a fault prevents the scheduler from starting tasks.
 //!
-//! All thresholds are defined here, so these four cannot disagree. This module does no I/O, so tests can simulate any fault. Problems of
-//! individual tasks are handled in [`sched_core::alerts::problem`].
+//! All thresholds are defined here, so these four places cannot disagree. This module does no I/O, so tests can simulate any fault.
+//! Problems of individual tasks are handled in [`sched_core::alerts::problem`].
 
 mod finding;
 mod snapshot;
@@ -21,7 +21,7 @@ use sched_proto::v1::ComparePoint;
 use sched_raft::BootstrapState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node's clock counts as agreeing with the leader's time only if they differ by at most this much.
+/// A node's clock counts as agreeing with the leader's time if the two differ by at most this much.
 pub(crate) const SKEW_MS_MAX: i64 = 500;
 /// A clock difference above this value causes a warning, because NTP normally keeps clocks much closer.
 const SKEW_WARNING_MS: i64 = 100;
@@ -202,8 +202,8 @@ fn examine_namespaces(snapshot: &Snapshot, found: &mut Vec<Finding>) {
         found.push(Finding { kind, subject, namespace: Some(namespace.to_owned()), text, advice });
     };
     let mut failing: Vec<_> = snapshot.calendar_sources.iter().filter(|(.., status)| status.is_failing()).collect();
-    // Sort the oldest failures first, because only the first `FINDINGS_PER_KIND_MAX` are reported. Otherwise a new failure could displace
-    // an older one, which would end the older failure's alarm.
+    // Sort the oldest failures first, because only the first `FINDINGS_PER_KIND_MAX` are reported. Without this order, a new failure could
+    // displace an older one, which would end the older failure's alarm.
     failing.sort_by_key(|(.., status)| status.read_at);
     for (namespace, name, status) in failing.into_iter().take(FINDINGS_PER_KIND_MAX) {
         let text = format!(

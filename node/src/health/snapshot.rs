@@ -13,8 +13,8 @@ pub(crate) struct Snapshot {
     pub(crate) now: Timestamp,
     pub(crate) meta: SchedulerMetadata,
     pub(crate) bootstrap: Option<BootstrapState>,
-    /// The error from the quorum check, if it failed. The code that takes the snapshot sets this field, because each caller uses its own
-    /// timeout for that check.
+    /// The error from the quorum check, if the check failed. Each caller that takes a snapshot sets this field itself, because the callers
+    /// use different timeouts for the check.
     pub(crate) quorum_error: Option<String>,
     /// Whether a task has been due for too long. Only `schedcli check` and the monitoring ping set this field, because it requires a scan
     /// that can be slow.

@@ -59,8 +59,8 @@ struct KeyRing {
     /// The cluster key that signs this node's certificate.
     issuer: Arc<ClusterKey>,
     certificate: Arc<NodeCertificate>,
-    /// Fingerprint of the oldest valid key. Nodes use it to authenticate each other, because during a rotation not all nodes have the new
-    /// key yet.
+    /// Fingerprint of the oldest valid key, which nodes use to authenticate each other. They cannot use the newest key, because during a
+    /// rotation some nodes do not have it yet.
     trusted: Fingerprint,
 }
 
@@ -69,8 +69,8 @@ impl KeyRing {
         let (Some(oldest), Some(newest)) = (keys.values().next(), keys.values().next_back()) else {
             return Err(TrustError::Key("the node would have no cluster key".to_owned()));
         };
-        // Clients trust the oldest valid key, so sign this node's certificate with the newest key whose certificate chain leads to that
-        // oldest key. A key from an emergency rotation has no such chain.
+        // Choose the key that signs this node's certificate. Clients trust the oldest valid key, so take the newest key whose certificate
+        // chain leads to the oldest key. A key from an emergency rotation has no such chain.
         let known = oldest.certificates();
         let mut newest_first = keys.values().rev();
         let issuer = newest_first.find(|key| key.certificates().ends_with(&known));
@@ -147,14 +147,14 @@ impl Keys {
         self.ring.read().certificate.clone()
     }
 
-    /// Returns the trust anchor for verifying that a server is a node of this cluster. It is the oldest valid cluster key, because some
-    /// nodes still use that key during a rotation.
+    /// Returns the trust anchor for verifying that a server is a node of this cluster. The anchor is the oldest valid cluster key, because
+    /// some nodes still use that key during a rotation.
     pub(crate) fn trusted_servers(&self) -> TrustAnchor {
         TrustAnchor::Cluster(self.ring.read().trusted)
     }
 
-    /// Returns the admin token. The token carries the fingerprint of the oldest valid cluster key, so that a client that uses it accepts
-    /// all [`trusted`](Self::trusted_servers) servers.
+    /// Returns the admin token. The token carries the fingerprint of the oldest valid cluster key. A client with this token therefore
+    /// accepts all [`trusted`](Self::trusted_servers) servers.
     pub(crate) fn admin_token(&self) -> Token {
         let ring = self.ring.read();
         let mut token = ring.newest.admin_token();

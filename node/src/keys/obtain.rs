@@ -14,8 +14,8 @@ use tokio::time::sleep;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of retries between two logged warnings while this node waits for a member to provide the cluster key.
 const RETRIES_PER_LOG_LINE: u32 = 10;
-/// After this many retries, a node that has lost the cluster key stops asking the other members, and tries other ways to get the key. This
-/// is needed because, if all members run on this machine, they may all have lost the key.
+/// After this many retries, a node that has lost the cluster key stops asking the other members, and tries other ways to get the key. The
+/// other members may have lost the key too, if they all run on this machine.
 const RETRIES_BEFORE_FALLBACK: u32 = 5;
 
 /// Why a node has no keys.
@@ -49,8 +49,8 @@ pub enum KeyError {
 }
 
 /// Gets the cluster keys from the first available source, in this order: the key file, the StatefulSet's Secret, the other members (if this
-/// node is a member that lost its key), the members in `join`, and the user's own key. `itself` is a self-signed certificate with which
-/// this node proves that it holds its node key.
+/// node is a member that lost its key), the members in `join`, and the user's own key. The argument `itself` is a self-signed certificate,
+/// which proves that this node holds its node key.
 pub(super) async fn cluster_keys(
     config: &Config,
     folder: &KeyFolder,

@@ -1,8 +1,8 @@
 //! Encrypts and decrypts secrets with AES-256-GCM, using a separate key for each value.
 //!
-//! That key is derived from the cluster key, a random salt, and the secret's namespace, name and version. No key is therefore used for two
-//! values, and a ciphertext can be decrypted only under its original id. The leader sends a secret only to the worker that the attempt
-//! is assigned to.
+//! A value's key is derived from the cluster key, a random salt, and the secret's namespace, name and version. As a result, no key is used
+//! for two values, and a ciphertext can be decrypted only under its original id. The leader sends a secret to a worker only for an attempt
+//! that is assigned to that worker.
 
 use crate::keys::Keys;
 use reqwest::Url;
@@ -55,7 +55,7 @@ pub(crate) fn encrypt(
     Some(EncryptedValue { epoch, salt, ciphertext })
 }
 
-/// Decrypts a value. Returns `None` if it was encrypted with another key, or for another id.
+/// Decrypts a secret's value. Returns `None` if the value was encrypted with a different cluster key, or for a different `SecretId`.
 pub(crate) fn decrypt(
     cluster: &ClusterKey,
     place: SecretId<'_>,
@@ -68,8 +68,8 @@ pub(crate) fn decrypt(
     Some(value)
 }
 
-/// Returns the cluster key for an epoch, if this node has that key. The record `trust` decides which key belongs to the epoch, because this
-/// node's own epoch numbers can briefly differ from the record.
+/// Returns the cluster key for an epoch, if this node has that key. The replicated record `trust` decides which key belongs to the epoch,
+/// because this node's own numbering of its keys may briefly differ from the cluster's.
 pub(crate) fn key_for_epoch(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
     let mut candidates = keys.cluster_key_for_epoch(epoch).into_iter().chain([keys.newest_cluster_key()]);
@@ -103,8 +103,8 @@ pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
     })
 }
 
-/// Whether a secret that is restricted to `hosts` may be sent to the URL `address`. The scheme must match, because plain HTTP can be read
-/// on the network. The port must match, because any user of a host can listen on another port.
+/// Whether a secret that is restricted to `hosts` may be sent to the URL `address`. The scheme must match, because an eavesdropper can read
+/// plain HTTP. The port must also match, because any user of an allowed host could run a server on another port.
 pub(crate) fn may_send_to(hosts: &AllowList, address: &str) -> bool {
     let Some(entries) = hosts.names() else { return true };
     let mut allowed = entries.iter().filter_map(|entry| parse_host(entry).ok());

@@ -33,7 +33,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
                 term.notify.notify_one();
                 resend_assigned_runs(&term).or_stop();
             }
-            // The replica has stopped, and this duty will be stopped soon.
+            // The replica has stopped. Just wait, because all leader duties, including this loop, will be stopped soon.
             Err(RecvError::Closed) => std::future::pending().await,
         }
     }

@@ -45,8 +45,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a duty repeats a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Minimum time between two rounds of the ticker, and the maximum time that a run's result waits to share a log entry with other commands.
-/// Batching pays off under load, because the overhead of one log entry costs as much as processing several runs.
+/// Minimum time between two rounds of the ticker. A run's result also waits up to this long, so that it can share a log entry with other
+/// commands. Batching pays off under load, because the overhead of one log entry costs as much as processing several runs.
 const BATCH_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The state for one term in which this node is the leader. It dereferences to the node state that all layers share.
@@ -67,10 +67,11 @@ pub(crate) struct LeaderTerm {
     pollers: polls::Pollers,
     /// Ids of the queues and groups in which a run has ended since the last check for stalled queues.
     advanced_lines: Mutex<BTreeSet<u64>>,
-    /// Set while this node's clock, or the state's time, is too far from the majority's clocks. No due task is started while it is set.
+    /// Set while this node's clock, or the time in the replicated state, differs too much from a majority of the clocks. No due task is
+    /// started while this flag is set.
     clock_apart: AtomicBool,
-    /// Set while the time in the replicated state is too far ahead of leader time, although a majority of the clocks agree with leader
-    /// time.
+    /// Set while a majority of the nodes agree with the leader's clock, but the time in the replicated state is too far ahead of that
+    /// clock.
     state_ahead: AtomicBool,
     /// Set while too few voters have enough free disk space. The disk guard then rejects new work.
     refusing_work: AtomicBool,
@@ -130,8 +131,8 @@ impl Leadership {
     }
 }
 
-/// Starts the leader's duties when this node gains leadership and stops them when it loses leadership, until `stop` is cancelled. It also
-/// runs the task that sends this node's reports to the current leader.
+/// Starts the leader's duties whenever this node gains leadership, and stops them whenever the node loses leadership. Also runs the
+/// background task that sends this node's reports to the current leader. Returns when `stop` is cancelled.
 pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: CancellationToken) {
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
@@ -155,8 +156,8 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
             () = stop.cancelled() => break,
             changed = roles.changed() => if changed.is_err() { break },
             () = wait_for_leader_job_failure(duties.as_mut()) => {
-                // Duties never return, so this duty must have panicked. Exit, because a leader that is missing a duty is worse than having
-                // no leader.
+                // A duty has ended. Duties never return, so it must have panicked. Exit, because a leader that does not perform all its
+                // duties is worse than no leader.
                 tracing::error!("leader duty failed, see the log above; stopping this node so that another one leads");
                 std::process::exit(sched_raft::FATAL_EXIT_CODE);
             }
@@ -203,7 +204,8 @@ impl LeaderJobs {
             notify: Notify::new(),
             reports,
             pollers: polls::Pollers::new(shared.config.connections_max),
-            // Begin with `true`, so that no due task is started until the clocks of a majority have been compared.
+            // Assume at first that the clocks disagree, so that no due task starts until the leader has compared clocks with a majority of
+            // the nodes.
             clock_apart: AtomicBool::new(true),
             refusing_work: AtomicBool::new(false),
             low_disks: Mutex::default(),

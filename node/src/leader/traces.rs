@@ -22,8 +22,8 @@ struct SpanContexts {
     own: TraceContext,
     /// Trace context of the call that requested the run. It is the span's parent.
     parent: Option<TraceContext>,
-    /// Trace context of the call that submitted the recurring task. It is not used as the parent, because a trace that contained every run
-    /// of the task would never end.
+    /// Trace context of the call that submitted the recurring task. This context is not the parent of the run's span, because a trace that
+    /// contained every run of the task would never end.
     cause: Option<TraceContext>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
             Err(RecvError::Lagged(lost)) => {
                 tracing::debug!(lost, term = term.number, "effects missed, some runs have no span");
             }
-            // The replica has stopped, and this duty will be stopped soon.
+            // The replica has stopped. Just wait, because all leader duties, including this loop, will be stopped soon.
             Err(RecvError::Closed) => std::future::pending().await,
         }
     }

@@ -61,7 +61,7 @@ fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Regis
     page.0
 }
 
-/// A page of metrics under construction. The library adds the full stop to help texts.
+/// A page of metrics under construction. Pass help texts without a final full stop, because the metrics library adds it.
 struct MetricsPage(Registry);
 
 impl MetricsPage {

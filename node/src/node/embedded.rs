@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// How long a node waits for its runs to finish after it was removed or its terminal was closed. Without this timeout, a run that has no
-/// time limit could go on forever.
+/// When a node is removed from the cluster or its terminal is closed, the node waits up to this long for its runs to finish. Without this
+/// timeout, a run that has no time limit could go on forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 
 /// The node's own worker.

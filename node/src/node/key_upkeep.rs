@@ -1,7 +1,7 @@
 //! Background maintenance of the cluster keys, the stored member list, and the certificate for browsers.
 //!
-//! The Raft log records which keys are valid, but never contains the keys themselves. Each node therefore compares its key files with that
-//! record, and fetches a missing key from the leader. Key rotations are started in the API, not here.
+//! The Raft log records which keys are valid, but never contains the keys themselves. Each node therefore compares its key files with the
+//! recorded list of valid keys, and fetches a missing key from the leader. Key rotations are started in the API, not here.
 
 use crate::clock;
 use crate::shared::{SharedNodeState, offload};
@@ -60,8 +60,8 @@ pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCert
 struct LogOnce(Option<String>);
 
 impl LogOnce {
-    /// Returns the value of a successful `outcome`. Logs the inner error unless it repeats the previous error. The outer error stands for a
-    /// panic, which is logged elsewhere.
+    /// Returns the value if `outcome` is a success. Logs an inner error, unless it is the same as the previous error. An outer error means
+    /// a panic, which is logged elsewhere.
     fn log_if_new<T, E: Display, P>(&mut self, what: &str, outcome: Result<Result<T, E>, P>) -> Option<T> {
         match outcome.ok()? {
             Ok(result) => {
@@ -104,7 +104,8 @@ async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     }
 }
 
-/// Stores the addresses and keys of the other members if they differ from `known`. Returns the list that is stored afterwards.
+/// Stores the addresses and keys of the other members if they differ from `known`. Returns the new list if it was stored, and `known`
+/// otherwise.
 async fn store_members_if_changed(
     shared: &Arc<SharedNodeState>,
     known: Vec<(String, KeyHash)>,

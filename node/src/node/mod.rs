@@ -1,8 +1,8 @@
 //! Starts and stops a node.
 //!
-//! This is where files, sockets and threads are opened and handed to the services, so that the simulation can run the same services without
-//! them. The order of stopping matters: the worker leaves and leadership is handed over before the ports and the log close. Signals and
-//! exit codes are left to `main`.
+//! This module creates the files, sockets and threads, and hands them to the services. The simulation can therefore run the same services
+//! without real files, sockets or threads. The order of stopping matters: the worker leaves and leadership is handed over before the ports
+//! and the log close. Signals and exit codes are left to `main`.
 
 pub(crate) mod embedded;
 pub(crate) mod enroll;
@@ -41,8 +41,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// How long a stopping node waits for its own worker to leave. After that, the node hands over leadership. If the worker's runs take
-/// longer, the worker sends its goodbye message to the next leader.
+/// How long a stopping node waits for its own worker to leave before the node hands over leadership. If the worker needs longer to finish
+/// its runs, it sends its goodbye message to the next leader.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -150,8 +150,8 @@ impl Node {
         Self::start_with(config, listeners, supervisor_client::supervisor_program_path()).await
     }
 
-    /// Like [`start`](Self::start), for a process other than `schednode`. `supervisor` is the program that supervises the processes of
-    /// runs.
+    /// Like [`start`](Self::start), but for a node that is embedded in a program other than `schednode`. `supervisor` is the program that
+    /// supervises the processes of runs.
     ///
     /// # Errors
     /// See [`start`](Self::start).
@@ -307,15 +307,15 @@ impl Node {
         }
     }
 
-    /// Shuts down cleanly: stops the worker and transfers leadership, then stops the servers and closes the log. Commands and containers
-    /// continue if they can.
+    /// Shuts down cleanly: stops the worker and transfers leadership, then stops the servers and closes the log. Where possible, the
+    /// worker's commands and containers keep running after the shutdown.
     pub async fn stop(self) {
         let shared = self.services.api.shared.clone();
         shared.stopping.cancel();
         let drain_timeout = Duration::from_millis(shared.config.drain_ms);
         let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(drain_timeout)));
-        // Let the worker leave first, because its goodbye message would be lost during a leadership transfer. Runs assigned to the worker
-        // in the meantime would then wait until its lease expires.
+        // Stop the worker before transferring leadership, because its goodbye message would be lost during the transfer. The cluster could
+        // then still assign runs to the worker, and those runs would wait until its lease expires.
         if let Some(leaving) = &mut worker
             && timeout(WORKER_STOP_TIMEOUT, leaving).await.is_ok()
         {
@@ -391,7 +391,7 @@ fn start_worker(
     }
 }
 
-/// Waits for a task to end, and aborts it after a timeout.
+/// Waits for a tokio task to end, and aborts it if that takes longer than `within`.
 async fn join_or_abort(what: &str, within: Duration, mut task: JoinHandle<()>) {
     if timeout(within, &mut task).await.is_err() {
         tracing::info!("{what} did not stop in time, aborting");

@@ -165,9 +165,9 @@ async fn populate_data_dir(
 
 /// Returns the first log index for a cluster that is restored at `now`. The index is that time in microseconds.
 ///
-/// Every log grows by less than one entry per microsecond. This index is therefore larger than any index in the old cluster, even if that
-/// cluster kept running after the backup, and in any cluster restored earlier. Attempt tokens contain the log index, so they never repeat,
-/// and an external system that compares tokens rejects the old cluster's attempts.
+/// Every log grows by less than one entry per microsecond. So this index is larger than any index in the old cluster, even if that cluster
+/// kept running after the backup. It is also larger than any index in a cluster that was restored earlier. Attempt tokens contain the log
+/// index, so they never repeat, and an external system that compares tokens rejects the old cluster's attempts.
 fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(0).saturating_mul(1000)
 }

@@ -1,7 +1,7 @@
-//! The calendars of tasks, read from the tables and compiled with this machine's zone data.
+//! Reads the tasks' calendars from the tables, and compiles them with this machine's time zone data.
 //!
-//! Many tasks share a calendar, so compiled calendars are cached until any calendar changes. Zone data differs between hosts, which is why
-//! calendars are compiled here and not in `apply`. Downloading is left to `calendar_fetch`.
+//! Many tasks share a calendar, so compiled calendars are cached until any calendar changes. Calendars cannot be compiled in `apply`,
+//! because time zone data differs between hosts. The module `calendar_fetch` downloads calendars.
 
 use crate::state;
 use crate::zones::SystemZones;

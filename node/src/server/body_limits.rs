@@ -1,4 +1,5 @@
-//! Limits partly received request messages. Each message has a deadline, and all of them share a memory budget.
+//! Limits the time and memory that partly received request messages may use. Each message has a deadline, and all messages share a memory
+//! budget.
 //!
 //! Without these limits, a client could tie up memory by announcing a large message and sending only half of it. When the budget runs out,
 //! the oldest incomplete message is dropped, because well-behaved clients complete their messages within milliseconds.
@@ -37,11 +38,12 @@ pub(super) struct MemoryBudget {
 struct MemoryUsage {
     bytes: usize,
     begun: u64,
-    /// Size and drop signal of each incomplete message, oldest message first.
+    /// The incomplete messages, oldest first. Each entry holds the message's size, and a signal that tells the reader if the message is
+    /// dropped.
     messages: BTreeMap<u64, (usize, Arc<MessageDroppedSignal>)>,
 }
 
-/// Tells the reader of a message that the message was dropped.
+/// Notifies the async task that is reading an incomplete message when that message is dropped.
 #[derive(Debug, Default)]
 struct MessageDroppedSignal {
     is_dropped: AtomicBool,

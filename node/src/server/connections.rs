@@ -140,8 +140,9 @@ struct FirstBytesTimer {
 
 /// Briefly delays a write, so that replies to several calls are sent together.
 ///
-/// All commands in a log entry get their replies at the same moment. But tokio runs the most recently woken task first, so without this
-/// delay the connection would write each reply separately. Every write costs a system call, a packet and a wake-up of the client.
+/// All commands in a log entry get their replies at the same moment. But each reply wakes the connection's task, and tokio runs the most
+/// recently woken task first. So without this delay, the connection would write each reply separately. Every write costs a system call, a
+/// packet and a wake-up of the client.
 #[derive(Default)]
 struct WriteCoalescer {
     has_waited: bool,

@@ -85,7 +85,8 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     }
 }
 
-/// Whether this node is its pod's only voter. A node that ran earlier in the same pod may still be listed as a voter.
+/// Whether this node is the only voter that is named after this pod. A node that ran earlier in the same pod had the same name, and may
+/// still be listed as a voter.
 fn is_sole_voter_of_pod(shared: &SharedNodeState) -> bool {
     let members = shared.replica.members().into_iter();
     let voters = members.filter(|member| member.voter && member.name == shared.config.name);

@@ -1,5 +1,5 @@
-//! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP. All of it uses TLS; only health checks
-//! and the cluster's certificate are also served without TLS.
+//! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP. Everything is served over TLS. Only the
+//! health checks and the cluster's certificate are also available without TLS.
 //!
 //! The same port also serves the HTTP API and the dashboard, so operators have only one port to open and secure. This layer limits
 //! connections and request bodies before a caller is known. Tokens are checked in `auth`, and calls are handled in `api`.

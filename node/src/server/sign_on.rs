@@ -1,7 +1,8 @@
 //! Single sign-on in two steps: redirecting the browser to the identity provider, and handling the browser's return.
 //!
 //! Between the steps, the browser holds all state in a ticket that is encrypted with the cluster key, so any node can handle the second
-//! step. That node verifies the provider's ID token, and asks the leader to create a cluster token. `apply` evaluates the sign-on rules.
+//! step. That node verifies the provider's ID token, and asks the leader to create a cluster token. The state machine evaluates the sign-on
+//! rules when it applies that command.
 
 use crate::api::{ApiContext, GrpcServices};
 use crate::auth::internal_request;
@@ -35,7 +36,8 @@ use zeroize::Zeroizing;
 /// because all users behind a proxy share one IP address.
 const STEPS_PER_SECOND_AND_ADDRESS_MAX: u32 = 50;
 const STEPS_AT_ONCE_MAX: usize = 256;
-/// How long to wait for a leader. An authorization code works only once, so the node waits for an election instead of failing.
+/// How long a sign-on waits for a leader to be elected. The node waits instead of failing, because the provider's authorization code cannot
+/// be used a second time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Lifetime of the request key. It is long enough for all retries of the call that creates the token.

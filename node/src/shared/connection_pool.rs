@@ -76,7 +76,7 @@ impl Channels {
     }
 }
 
-/// Returns a connection over TLS and TCP, which is dialled on first use.
+/// Returns a TLS-over-TCP channel to `address`. The channel does not connect until it is first used.
 pub(crate) fn dial(keys: &Keys, address: &str) -> Option<Channel> {
     let certificate = keys.certificate();
     let endpoint = sched_trust::endpoint(address, keys.trusted_servers(), Some(&certificate), CONNECT_TIMEOUT);

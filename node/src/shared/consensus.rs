@@ -11,10 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// A step (one poll of an async task) that uses this much CPU time counts as a stall. A stall is a bug, because in an optimised build a
-/// step needs less than a tenth of this time.
+/// A step (one poll of an async task) counts as a stall if it uses this much CPU time. A stall indicates a bug, because in an optimised
+/// build a step needs less than a tenth of this time.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
-/// Precision with which steps are timed. Reading a thread's CPU time costs a system call, so it is read at most this often.
+/// Precision with which steps (polls of async tasks) are timed. The thread's CPU time is read at most this often, because each read costs a
+/// system call.
 const MEASUREMENT_PRECISION: Duration = Duration::from_millis(1);
 /// How many tasks the runtime polls before it checks sockets and timers again.
 const TASK_POLLS_BETWEEN_IO_CHECKS: u32 = 16;
@@ -86,7 +87,8 @@ impl ConsensusThread {
     pub(crate) fn start() -> io::Result<Self> {
         let holds = Arc::new(StallMonitor::default());
         let measured = holds.clone();
-        // Use the multi-threaded runtime with one worker: on a current-thread runtime, `offload` would run its work on this thread.
+        // Use a multi-threaded runtime with one worker thread. On a current-thread runtime, `offload` would run its work on the consensus
+        // thread itself.
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("consensus")

@@ -14,8 +14,8 @@ use std::time::Duration;
 /// Interval between checks of the free disk space. The log grows by less than 200 MiB/s. Even at that rate, the writes between two checks
 /// use less than half of the default disk reserve.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Once the disk is low on space, it stays marked as low until the free space exceeds the reserve by an eighth. This keeps the state from
-/// flapping.
+/// Once the disk is low on space, it stays marked as low until the free space exceeds the reserve by an eighth. This margin keeps the state
+/// from flapping.
 const HYSTERESIS_DIVISOR: u64 = 8;
 
 /// Latest state of the data folder's disk.

@@ -1,8 +1,8 @@
 //! State shared by all parts of the node.
 //!
-//! The replica, the clock and the keys live as long as the node, and are the lowest layer: nothing here depends on the API or the leader's
-//! duties. State that lasts for only one leadership term is in `leader`. A storage fault stops the process, because the other members still
-//! have sound data.
+//! The replica, the clock and the keys live as long as the node. This module is the node's lowest layer: nothing here depends on the API or
+//! the leader's duties. State that lasts for only one leadership term is in `leader`. A storage fault stops the process. Stopping is safe,
+//! because the other members still have sound data.
 
 pub(crate) mod connection_pool;
 pub(crate) mod consensus;
@@ -40,7 +40,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// How long a call waits for a majority of nodes to confirm a newly elected leader's clock. The leader retries the clock comparison every
-/// 200 ms. Clients wait longer (1.5 s), so they receive an explanatory error instead of timing out.
+/// 200 ms. This timeout is shorter than the clients' timeout of 1.5 s, so clients receive an explanatory error instead of timing out.
 const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the leader's duties and the APIs.
@@ -81,7 +81,7 @@ impl SharedNodeState {
         state::read_counters_and_flags(&self.replica.view()).or_stop()
     }
 
-    /// Reads which cluster keys are valid from this node's tables.
+    /// Reads the record of valid cluster keys from this node's tables.
     pub(crate) fn key_record(&self) -> ClusterKeyRecord {
         state::read_cluster_key_record(&self.replica.view()).or_stop()
     }
@@ -101,16 +101,17 @@ impl SharedNodeState {
 
     /// Proposes client commands.
     ///
-    /// The time in the replicated state does not advance until a majority of nodes confirm the leader's clock. This is harmless while that
-    /// time is recent. If it is far behind, request keys would seem to come from the future. In that case the call waits for the
-    /// confirmation, and is rejected with a temporary error if the wait times out.
+    /// The time in the replicated state does not advance until a majority of nodes confirm the leader's clock. A small lag is harmless, but
+    /// a large lag would make request keys seem to come from the future. So if the lag is large, this function first waits until the clock
+    /// is confirmed. If the wait times out, the commands are rejected with a temporary error.
     pub(crate) async fn propose(
         &self,
         origin: CommandOrigin,
         items: Vec<CommandWithOrigin>,
     ) -> Vec<Result<Reply, ProposeError>> {
         let mut confirmed = self.clock.watch_confirmed();
-        // Do not check for leadership here, because a new leader already accepts proposals shortly before its duties start.
+        // Apply this check even if this node does not seem to be the leader yet. A new leader begins to accept proposals shortly before its
+        // duties (background loops) start.
         let held = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
         if held && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes)).await.is_err() {
             return vec![Err(ProposeError::Reject(unconfirmed_clock_error())); items.len()];

@@ -32,7 +32,8 @@ impl QuotaKey {
 /// with the lowest rank is served first.
 pub(crate) type Standing = (usize, u64);
 
-/// A permit taken from a pool. Until it is dropped, it counts towards both its quota key's total and the pool's total.
+/// A permit taken from a pool. Until it is dropped, it is included in two counts: the permits held by its `QuotaKey`, and all permits taken
+/// from the pool.
 pub(crate) struct Permit {
     _counts: [Arc<()>; 2],
 }
@@ -40,8 +41,8 @@ pub(crate) struct Permit {
 /// Counts the permits that are currently taken from one pool.
 #[derive(Default)]
 pub(crate) struct Shares {
-    /// Two values for each key: an `Arc` that is cloned once for each of the key's permits, and a sequence number that tells when the key
-    /// last got a permit.
+    /// Maps each key to a counter and a sequence number. The counter is an `Arc`, and each of the key's permits holds a clone of it. The
+    /// sequence number tells when the key last got a permit.
     keys: HashMap<QuotaKey, (Arc<()>, u64)>,
     all: Arc<()>,
     turns: u64,
@@ -68,7 +69,7 @@ impl Shares {
         self.standing(key).0
     }
 
-    /// Whether `key` may take another permit. It may if the pool has more free permits than `key` already holds. The pool's size is
+    /// Whether `key` may take another permit. Returns true if the pool has more free permits than `key` already holds. The pool's size is
     /// `2 * share`, so a key without competitors can take `share` permits.
     pub(crate) fn has_room_for(&self, key: QuotaKey, share: usize) -> bool {
         self.held_by(key) + self.total() < share.saturating_mul(2)

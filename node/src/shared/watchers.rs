@@ -1,7 +1,8 @@
 //! Wakes callers that watch tasks, runs or access records. This works on every node and without polling, because the effects of applied
 //! commands trigger the wake-ups.
 //!
-//! A wake-up carries no data, and the watcher reads the tables again. If effects were missed, it is therefore enough to wake all watchers.
+//! A wake-up carries no data. It only tells the watcher to read the tables again. So if this node misses some effects, it can simply wake
+//! all watchers.
 
 use parking_lot::Mutex;
 use sched_core::LeaderHint;
@@ -19,7 +20,7 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    /// Returns a handle that is notified of every change of the task or its runs, until it is dropped.
+    /// Returns a handle that is notified whenever the task or one of its runs changes. Drop the handle to stop watching.
     pub(crate) fn watch(self: &Arc<Self>, task: TaskId) -> TaskWatcher {
         let mut by_task = self.by_task.lock();
         let (notify, watchers) = by_task.entry(task).or_default();
@@ -37,7 +38,7 @@ impl Watchers {
         self.access.subscribe()
     }
 
-    /// Notifies all watchers, because effects were missed.
+    /// Notifies all watchers. Called when some effects were missed, so it is unknown which records have changed.
     pub(crate) fn notify_all(&self) {
         self.by_task.lock().values().for_each(|(notify, _)| notify.notify_waiters());
         self.access.send_modify(|changes| *changes += 1);

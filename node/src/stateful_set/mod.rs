@@ -1,8 +1,8 @@
 //! A node that is a pod of a StatefulSet. The set decides who the members are: the pods `SET-0` to `SET-N`.
 //!
-//! - A pod without data asks all pods of the set. If they already have a cluster, it joins that cluster. Otherwise it bootstraps a new
+//! - A pod without data asks all pods of the set whether they have a cluster. If so, it joins that cluster. Otherwise it bootstraps a new
 //!   cluster with them.
-//! - The leader promotes and removes members until they match the set (`leader/membership.rs`).
+//! - The leader promotes and removes members until they match the set (`leader/cluster/membership.rs`).
 //! - After a scale-down, a surplus pod stops only once the cluster has removed it, so that the quorum no longer depends on it.
 //! - A removed node discards its data. If its pod comes back with the same volume, it joins as a new node.
 //!
@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout};
 
 /// Pause before the API is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a pod waits to be removed from the cluster after its StatefulSet was scaled down. The Helm chart's termination grace period
-/// allows for this time.
+/// How long a pod waits to be removed from the cluster after its StatefulSet was scaled down. The Helm chart's termination grace period is
+/// long enough to cover this wait.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The StatefulSet of this pod.
@@ -63,8 +63,8 @@ impl StatefulSet {
                 replicas => Err(format!("the set has only {replicas}")),
             }
         };
-        // Only a new node needs the exact number of pods. Any other node tries all possible pods, because one reachable member is enough to
-        // finish an interrupted join.
+        // Only a new node needs the exact number of pods. An existing node needs the addresses only if it has to finish an interrupted
+        // join. One reachable member is enough for that, so it simply tries every pod that could exist.
         let pods = if is_new { retry_until_ok("the number of pods", read).await } else { VOTERS_MAX as u64 };
         let name = |pod| format!("{}-{pod}", self.name);
         let address = |pod| config.peer_advertise.replacen(&config.name, &name(pod), 1);
@@ -75,8 +75,8 @@ impl StatefulSet {
         format!("{}-key", self.name)
     }
 
-    /// Waits until the cluster key is in the Kubernetes Secret. Only pod 0 may create the key, because that pod may have been restored from
-    /// a backup. All pods must then use the key from that backup.
+    /// Waits until the cluster key is in the Kubernetes Secret. Only pod 0 is allowed to create the key. If pod 0 was restored from a
+    /// backup, all pods must use the backup's key, so no other pod may create a different key first.
     pub(crate) async fn wait_for_key(&self) -> ClusterKey {
         retry_until_ok("the cluster key", || async {
             if self.ordinal == 0 {
@@ -115,7 +115,8 @@ impl StatefulSet {
     /// pods removes no members.
     pub(crate) async fn leave_if_scaled_down(&self, replica: &Replica) {
         let removed = async {
-            // Keep asking Kubernetes until it responds. Pod 0 skips this step, because it is never removed from the set.
+            // Ask Kubernetes how many pods the set should have, and retry until it responds. Pod 0 need not ask, because scaling down never
+            // removes it from the cluster.
             if self.ordinal > 0
                 && (1..=self.ordinal).contains(&retry_until_ok("the number of pods", || self.replicas()).await)
             {

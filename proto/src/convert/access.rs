@@ -33,8 +33,8 @@ pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<
     Ok(AllowList::from_names(names))
 }
 
-/// Wildcard name: if it is the only entry of an allow list, the list allows everything. It is needed for fields in which an absent list
-/// does not mean "allow everything".
+/// The wildcard name. An allow list that contains only this name allows everything. The wildcard is needed for fields in which an absent
+/// list does not mean "allow everything".
 pub const ANY_NAME: &str = "any";
 
 /// Reads an allow list in which the single entry [`ANY_NAME`] allows everything. Returns `None` if the list is absent.

@@ -285,7 +285,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
     }
 }
 
-/// The parameters of a trigger; their sizes are checked by [`sched_core::task::validate::validate_trigger_params`].
+/// Converts the parameters of a trigger. [`sched_core::task::validate::validate_trigger_params`] checks their sizes separately.
 pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }

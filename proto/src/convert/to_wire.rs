@@ -55,7 +55,8 @@ pub fn task_spec_for_submit(spec: &TaskSpec, starts_when_accepted: bool) -> v1::
     task
 }
 
-/// Returns the policies that a task leaves at their defaults, with the effective values from `settled`.
+/// Returns the name and value of each policy that the task does not set itself. The values come from `settled`, which holds the task's
+/// policies with the defaults filled in.
 pub fn policy_defaults(spec: &TaskSpec, settled: &Policy) -> Vec<v1::Param> {
     let texts = |field: &PolicyField| v1::Param::new(field.name, field.format_values(settled).concat());
     spec.policy.fields_using_defaults().map(texts).collect()
@@ -220,7 +221,8 @@ pub fn next_run(next: NextRun) -> v1::NextRun {
     v1::NextRun { next: Some(next) }
 }
 
-/// A task with its run-time state. The caller adds the fields that depend on its runs and on zone data.
+/// Converts a task and its run-time state to the wire form. The caller must add the fields that depend on the task's runs or on time zone
+/// data.
 pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
     v1::Task {
         id: id.0,

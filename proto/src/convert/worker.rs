@@ -95,7 +95,7 @@ pub struct Job {
     pub try_number: u32,
     /// Trace to which the attempt belongs.
     pub trace: Option<TraceContext>,
-    /// Name of this worker, if the task runs on every worker.
+    /// Name of the worker that executes the attempt. It is set only for a task that runs on every worker.
     pub worker: Option<String>,
 }
 
@@ -205,7 +205,7 @@ pub fn lease_from_wire(run: &pb::Run) -> Duration {
     })
 }
 
-/// Reads a job.
+/// Converts the leader's `Run` message to a `Job`.
 ///
 /// # Errors
 /// Fails if a field is missing or has a value that this build does not know.

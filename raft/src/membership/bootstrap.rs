@@ -24,9 +24,9 @@ use std::time::Duration;
 
 /// Pause between two rounds of requests to the initial members.
 const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// While members are missing, a line is logged once per this many rounds of requests.
+/// Number of request rounds between two log messages about members that are still missing.
 const RETRIES_PER_LOG_LINE: u32 = 50;
-/// Maximum number of times that the member with the lowest id checks whether the other members have adopted the cluster id. It sleeps for a
+/// The member with the lowest id waits for the other members to adopt the cluster id. It checks at most this many times, and sleeps for a
 /// quarter of `MEMBER_QUERY_RETRY_DELAY` between checks.
 const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
 
@@ -134,7 +134,7 @@ async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], R
 enum AgreementOutcome {
     /// The initial members will form a new cluster that includes this node.
     Members(BootstrapAgreement),
-    /// The other members have already formed the cluster with this id, without this node.
+    /// The other members have already formed a cluster without this node. The value is that cluster's id.
     Exists([u8; 16]),
 }
 
@@ -225,8 +225,8 @@ fn check_not_bootstrapped(
     if reply.node == core.node {
         return Ok(reply);
     }
-    // If the peer already has a cluster id, that cluster was formed without this node. An id is adopted only after all members have agreed,
-    // and this node has not agreed yet.
+    // If the peer already has a cluster id, that cluster was formed without this node. A cluster that includes this node cannot have an id
+    // yet, because all members must agree first, and this node has not agreed.
     if !reply.cluster.is_empty() {
         return Err(match <[u8; 16]>::try_from(&reply.cluster[..]) {
             Ok(cluster) => BootstrapError::Exists(cluster),
@@ -256,8 +256,8 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
         let mut all_agreed = false;
         for (node, addresses, answer) in futures::future::join_all(answers).await {
             match answer.and_then(|reply| check_same_agreement(node, &cluster, &reply)) {
-                // If any member has adopted the cluster id, all members have agreed, because a member adopts the id only after it has seen
-                // them all agree.
+                // A member adopts the cluster id only after it has seen all members agree. So one member that has adopted the id proves
+                // that all members have agreed.
                 Ok(belongs) => all_agreed |= belongs,
                 Err(BootstrapError::Temporary(why)) => waiting.push(format!("{}: {why}", addresses.peer_address)),
                 // The member belongs to a different cluster. If it belonged to the cluster that this node has agreed on,
@@ -293,8 +293,8 @@ fn is_initializer(core: &RaftGroup, agreement: &BootstrapAgreement) -> bool {
     agreement.members.keys().next() == Some(&core.node)
 }
 
-/// Waits briefly for the other members to adopt the cluster id. An election that starts earlier would fail, and waste a full election
-/// timeout.
+/// Waits briefly for the other members to adopt the cluster id. If an election started before they had adopted the id, it would fail and
+/// waste a full election timeout.
 async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgreement) {
     let cluster = agreement.cluster_id();
     for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {

@@ -1,7 +1,8 @@
 //! Membership changes after the bootstrap: adding nodes, changing their addresses, and removing them.
 //!
-//! A node asks any member, which points it to the leader. The leader calls the node back before it changes the membership, so a wrong
-//! address is never stored. New nodes join as learners; the caller of this crate decides who votes.
+//! A node can send its request to any member, and is redirected to the leader. Before the leader changes the membership, it checks that it
+//! can reach the node at the given address. So a wrong address is never stored. New nodes join as learners; the caller of this crate
+//! decides which nodes become voters.
 
 use crate::core::{RaftGroup, not_leader_reply};
 use crate::error::RaftError;
@@ -27,7 +28,7 @@ use tonic::{Code, Status};
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two join requests.
 const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Number of rounds of join requests between two log lines that explain why this node is still waiting to join.
+/// While this node waits to join, it regularly logs the reason. This is the number of rounds of join requests per log line.
 const RETRIES_PER_LOG_LINE: u32 = 10;
 /// Timeout for a membership change. It allows for two quorum rounds, and for a learner to catch up before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +42,7 @@ fn join_addresses(core: &RaftGroup) -> &[String] {
     if core.options.join.is_empty() { &core.options.initial_cluster } else { &core.options.join }
 }
 
-/// Returns the id of the cluster to join: asks the configured members in turn until one belongs to a cluster.
+/// Returns the id of the cluster to join. Asks the nodes in the `join` option in turn, until one of them reports a cluster id.
 pub(crate) async fn find_cluster(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     let mut round = 0;
     loop {
@@ -143,8 +144,8 @@ async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -
     reply.into_inner().outcome.ok_or_else(|| "an empty answer".to_owned())
 }
 
-/// Handles a join request. Only a leader can add the node or update its address. The key in `sender` has already been verified through the
-/// sender's TLS certificate.
+/// Handles a join request. Only a leader can add the joining node or update that node's address. The key in `sender` has already been
+/// verified through the sender's TLS certificate.
 pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> JoinReply {
     let outcome = match admit_member(core, sender, request).await {
         Ok(MemberStatus::Member) => Outcome::Joined(Default::default()),
@@ -227,7 +228,7 @@ async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Resu
 }
 
 /// Updates the membership when this node's name or address has changed. If this node hears from no leader, it also asks whether it is still
-/// a member, because a node that was removed while it was down is not notified.
+/// a member. The node has to ask, because it gets no notification if it is removed while it is down.
 pub(crate) async fn maintain_membership(core: &RaftGroup) {
     let mut roles = core.roles.subscribe();
     let mut seen = 0;

@@ -1,6 +1,6 @@
-//! The log stream to one follower: several appends in flight, replies in order.
+//! Streams log entries to one follower. Several append requests can be in flight, and their replies arrive in order.
 //!
-//! A follower gets a new commit index at most once in [`COMMIT_DELAY`], and so applies many entries together. When the commit index
+//! A follower gets a new commit index at most once per [`COMMIT_DELAY`], and so applies many entries together. When the commit index
 //! advances and there are no new entries, openraft produces an empty append. Under load, this would double the number of messages. So
 //! openraft is asked for its next append only when the log has new entries, or after the delay. A read on a follower is not slowed by the
 //! delay, because the read's quorum round carries the commit index.
@@ -64,7 +64,8 @@ struct AppendStream<S, R> {
     ended: bool,
 }
 
-/// Opens the stream and returns the replies. `timeout` creates the error for a slow peer.
+/// Opens a stream of append requests to a peer, and returns the peer's replies. If the peer is too slow, `timeout` is called to create the
+/// error.
 ///
 /// Polling the replies drives the stream. Dropping the returned value ends the stream and releases `input` at once. openraft cannot open
 /// the next stream until `input` is released.
@@ -91,8 +92,8 @@ where
     let exchange = AppendStream::new(input, outbound, inbound, sent, log_end);
     Ok(stream::unfold((exchange, timeout), |(mut exchange, timeout)| async move {
         let item = exchange.next_reply(&timeout).await?;
-        // Stop after any reply that is not an acknowledgement. The follower has then closed the stream, and openraft will open a new
-        // stream.
+        // Stop after any reply that is not an acknowledgement. The follower closes the stream after such a reply, and openraft will open a
+        // new stream.
         exchange.ended = !matches!(item, Ok(Ok(_)));
         Some((item, (exchange, timeout)))
     }))
@@ -134,7 +135,7 @@ where
         }
     }
 
-    /// Returns the next reply and meanwhile sends appends. Returns `None` when the stream has ended.
+    /// Waits for the next reply, and keeps sending append requests while it waits. Returns `None` when the stream has ended.
     async fn next_reply(
         &mut self,
         timeout: &impl Fn(Duration) -> RpcError,

@@ -1,4 +1,5 @@
-//! openraft's network interface: one [`RaftClient`] per member and purpose, over shared connections.
+//! Implements openraft's network interface. openraft can create several clients ([`RaftClient`]) for the same member, each for a different
+//! purpose. These clients share their connections.
 
 use super::peers::{PeerConnections, Peers};
 use super::wire::{RpcError, status_to_rpc_error, unreachable_error};
@@ -25,7 +26,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-/// Creates the network client for one member and purpose.
+/// Creates network clients. openraft uses a separate client for each member, and for each purpose for which it contacts that member.
 #[derive(Clone)]
 pub(crate) struct ClientFactory {
     pub(crate) timers: Arc<ElectionTimers>,

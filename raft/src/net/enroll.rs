@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-/// Maximum size of a request. A token has about 100 characters.
+/// Maximum size of a request. This is ample, because the join token in a request has only about 100 characters.
 pub(crate) const TOKEN_BYTES_MAX: usize = 1024;
 /// Maximum number of requests at a time.
 const CONCURRENT_ENROLLMENTS_MAX: usize = 8;

@@ -16,7 +16,7 @@ pub(crate) mod wire;
 
 use std::time::Duration;
 
-/// Maximum size of a peer message: one full log record, or a few small ones, plus the frame.
+/// Maximum size of a peer message. It has room for one log record of the maximum size, or several small records, plus framing overhead.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// HTTP/2 flow control window per stream. The default of 64 KiB is so small that sending log entries would stall.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
@@ -29,7 +29,7 @@ pub(crate) const FRAME_BYTES_MAX: u32 = 60 * 1024;
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Interval of keep-alive pings on a connection.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Time to answer a ping before the connection is closed.
+/// Timeout for the reply to a keep-alive ping. If no reply arrives in time, the connection is closed.
 pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of calls other than votes and heartbeats.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);

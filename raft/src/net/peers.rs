@@ -1,4 +1,5 @@
-//! Connections to the other members, dialled by name on first use and again after a failure.
+//! Connections to the other members. A connection is opened on first use, and reopened after a failure. The member's host name is resolved
+//! each time.
 
 use super::MESSAGE_BYTES_MAX;
 use super::acked::AckedPositions;

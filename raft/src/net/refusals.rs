@@ -1,7 +1,7 @@
 //! Tracks the members that reject this node's messages.
 //!
-//! This happens if either side was started with another node's data folder or address. openraft retries forever, so repeated log lines are
-//! suppressed.
+//! A member rejects the messages if that member or this node was started with another node's data folder or address. This module suppresses
+//! repeated log lines, because openraft retries forever.
 
 use crate::types::MemberInfo;
 use parking_lot::Mutex;

@@ -1,9 +1,9 @@
 //! Decides who may send peer messages to this node.
 //!
-//! A member is recognized by the node id and key that the membership lists. Any other node needs a certificate issued by the cluster. Such
-//! a node either wants to join, or is a new member that this node does not know yet because its log is behind. A new member must not be
-//! rejected. Otherwise this node could never catch up with a leader that joined later, and might deny its vote to the only node that can
-//! lead.
+//! A member is recognized by the node id and key that the membership lists. Any other sender needs a certificate issued by the cluster.
+//! Such a sender may want to join. It may also be a new member that is still unknown here, because this node's log is behind. A new member
+//! must not be rejected. Otherwise this node could never catch up with a leader that joined later, and might deny its vote to the only node
+//! that can lead.
 //!
 //! A removed member still has a cluster certificate, but may only ask whether it is a member.
 

@@ -29,7 +29,8 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The peer service of one replica. The reference is weak, so that a connection does not keep a stopped replica's data folder in use.
+/// The peer service of one replica. It holds only a weak reference to the Raft group, so that a connection does not keep a stopped
+/// replica's data folder in use.
 #[derive(Clone)]
 pub(crate) struct Service {
     core: Weak<RaftGroup>,
@@ -37,8 +38,8 @@ pub(crate) struct Service {
     receiving: Arc<Semaphore>,
 }
 
-/// Advice in the error for a message that reached the wrong node. It covers both sender and receiver, because only an operator knows which
-/// node is misconfigured.
+/// Advice that is added to the error when a message reaches the wrong node. The advice blames neither the sender nor the receiver, because
+/// only an operator can tell which node is misconfigured.
 const WRONG_NODE_ADVICE: &str = "one of the two nodes was started with the data folder or address of another: stop it, and start it \
      with its own folder, or with an empty one and --join";
 
@@ -275,8 +276,8 @@ async fn append_stream(core: Arc<RaftGroup>, remote: RemoteEnd, inbound: Streami
     Box::pin(replies.chain(final_error).take_until(stop))
 }
 
-/// Returns the next append request from the stream. Only the first message carries the route, so its node id is saved in `sender` for the
-/// later messages.
+/// Returns the next append request from the stream. Only the stream's first message identifies the sending node, so this function saves
+/// that node's id in `sender` for the later messages.
 async fn next_append(
     core: &Weak<RaftGroup>,
     remote: &RemoteEnd,
@@ -301,8 +302,8 @@ async fn next_append(
     Ok(Some(append))
 }
 
-/// Waits until at most [`UNAPPLIED_BYTES_MAX`] bytes of committed entries are left to apply. Uncommitted entries do not count, because they
-/// may not be committed until the next append request is processed.
+/// Waits until at most [`UNAPPLIED_BYTES_MAX`] bytes of committed entries are left to apply. Uncommitted entries do not count, because
+/// committing them may require this node to process the next append request first.
 async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
     let (sizes, mut applied) = (core.log.sizes(), core.board.applied.subscribe());
     let committed = core.log_store.committed().map_or(0, |at| at.index);

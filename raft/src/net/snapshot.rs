@@ -22,8 +22,8 @@ const BYTES_PER_SECOND: u32 = 128 << 20;
 const READ_AHEAD_CHUNKS: usize = 4;
 /// If no chunk is transferred for this long, the other end of the transfer is treated as gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for the receiver to hash, sync and install the snapshot after the last chunk. This runs at disk speed, and the tables have a few
-/// GiB at most.
+/// How long the receiver may take to hash, sync and install the snapshot after the last chunk. This is ample, because these steps run at
+/// disk speed and the tables are at most a few GiB in size.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Sends a stored snapshot and returns the receiver's vote.

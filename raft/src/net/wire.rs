@@ -63,7 +63,8 @@ pub(crate) fn encode_append_request(
     }
 }
 
-/// Decodes an append. Its entries must follow `previous` without a gap, or openraft would stop the node.
+/// Decodes an append request. Checks that the entries directly follow the log position `previous`, because a gap would make openraft stop
+/// the node.
 pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     if request.entries.len() > APPEND_ENTRIES_MAX {
         return Err(Status::invalid_argument(format!("{} entries exceed {APPEND_ENTRIES_MAX}", request.entries.len())));
@@ -113,7 +114,8 @@ pub(crate) fn decode_append_reply(
     match reply.outcome.ok_or_else(|| missing_field_error("outcome"))? {
         Outcome::Accepted(peer::Accepted { last: matched }) => {
             let matched = matched.as_ref().map(decode_log_id);
-            // If a peer could acknowledge entries it was not sent, this node would commit entries that no quorum holds.
+            // Reject a reply that acknowledges more entries than were sent. Without this check, this node could commit entries that no
+            // quorum holds.
             if matched > last {
                 return Err(Status::invalid_argument("more entries were accepted than sent"));
             }

@@ -1,9 +1,10 @@
 //! Start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996).
 //!
-//! Each item belongs to a *flow*, such as the commands of one client. Items are ordered by their start in a virtual time, which advances as
-//! items are taken. A new item starts at the current virtual time or when the previous item of its flow finishes, whichever is later. It
-//! finishes at its start plus its cost. So a flow with few items is served next, a flow with many items waits behind its own backlog, and
-//! each flow keeps its order. With one flow, this is a plain FIFO queue.
+//! Each item belongs to a *flow*, such as the commands of one client. The queue keeps a virtual clock, which advances as items are taken.
+//! Each item gets a start time on that clock, and the earliest item is served first. A new item starts at the current virtual time or when
+//! the previous item of its flow finishes, whichever is later. An item's finish time is its start time plus its cost. So a flow with few
+//! items is served next, a flow with many items waits behind its own backlog, and each flow keeps its order. With one flow, this is a plain
+//! FIFO queue.
 //!
 //! A flow that has used no more than its fair share is *sparse*, as in FQ-CoDel (RFC 8290). Its item starts at the current virtual time,
 //! and goes before the items of busy flows with the same start. So the head of the queue shows whether a sparse flow is waiting.
@@ -82,8 +83,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         Ticket(place)
     }
 
-    /// Removes an item if it is still queued. If it was the newest item in its flow, its cost no longer counts against the flow's fair
-    /// share.
+    /// Removes an item if it is still queued. If the item was the newest one in its flow, the flow is no longer charged for the item's
+    /// cost.
     pub fn withdraw(&mut self, ticket: Ticket) -> Option<T> {
         let gone = self.waiting.remove(&ticket.0)?;
         if let Some(flow) = self.flows.get_mut(&gone.flow) {
@@ -100,8 +101,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         self.waiting.first_key_value().map(|(_, next)| &next.value)
     }
 
-    /// Returns the next item if its flow is sparse, that is, within its fair share. Checking the head of the queue is enough, because items
-    /// of sparse flows always sort first.
+    /// Returns the next item, but only if the item's flow is within its fair share. Checking the head of the queue is enough, because the
+    /// items of such flows always sort first.
     pub fn peek_if_within_fair_share(&self) -> Option<&T> {
         let (place, next) = self.waiting.first_key_value()?;
         (!place.is_busy).then_some(&next.value)

@@ -57,7 +57,8 @@ pub(crate) async fn propose(
     let mut answers = Vec::with_capacity(items.len());
     let part_items_max = match lane {
         ProposalSource::Internal | ProposalSource::Rider => ENTRY_COMMANDS_MAX,
-        // Limit each part to half of `in_flight_items_max`, so that a single client call does not use up that limit.
+        // The commands are split into parts below. Limit each part to half of `in_flight_items_max`, so that a single client call does not
+        // use up all in-flight capacity.
         ProposalSource::Client(_) => (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX),
     };
     // Queue all parts before waiting for the first, so that they end up in adjacent entries.
@@ -86,7 +87,7 @@ pub(crate) async fn propose(
 /// Splits a caller's commands into parts that each have at most `part_items_max` commands and fit into one log entry. A command too large
 /// for any entry gets its own part.
 ///
-/// Commands are encoded here, in the callers' tasks; the proposer only concatenates them.
+/// This function also encodes the commands. It runs in the caller's async task, so the proposer only has to concatenate the encoded bytes.
 fn split_into_parts(items: Vec<CommandWithOrigin>, part_items_max: usize) -> Vec<(Vec<EncodedItem>, usize)> {
     let mut parts: Vec<(Vec<EncodedItem>, usize)> = Vec::new();
     for item in items {
@@ -208,7 +209,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
             answer_callers(&core, callers, outcome);
         }
     });
-    // Only the leader of this exact term may append the entry, as it contains the leader's timestamp and term.
+    // The entry contains the leader's timestamp and term, so only the leader of that exact term may append it.
     let write = core.raft.write(commands).with_leader(leader.to_committed_leader_id()).responder(answered);
     if let Err(e) = write.await {
         tracing::debug!(error = %e, "entry not proposed");

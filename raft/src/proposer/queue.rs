@@ -13,10 +13,10 @@ use tokio::sync::{Notify, oneshot};
 pub(super) const RETRY_AFTER_MS: u64 = 100;
 /// If both the leader and clients have commands queued, 1/n of each log entry is reserved for client commands, where n is this number.
 const CLIENT_SHARE_DIVISOR: usize = 4;
-/// Number of bytes that cost as much as one command. Fair queuing uses it to charge extra for large commands.
+/// Fair queuing counts this many bytes as one extra command, so that large commands cost more than small ones.
 const BYTES_PER_COST_UNIT: usize = 2048;
-/// Commands from clients that are within their fair share may bypass the in-flight limit. This is the maximum number of such commands per
-/// log entry. It is small, so that such an entry hardly delays the next entry.
+/// Maximum number of commands per log entry that may bypass the in-flight limit. A client's commands may bypass the limit if the client is
+/// within its fair share. The number is small, so that these commands hardly delay the next entry.
 const LOW_TRAFFIC_CLIENT_COMMANDS_MAX: usize = 64;
 
 /// The source of a proposal.
@@ -96,12 +96,13 @@ impl Queue {
         };
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
         let full = items > self.items_max || bytes > self.bytes_max;
-        // Reject a client whose queued proposals already take more space than would remain free. This always leaves room for another
-        // client.
+        // Compute how much room the queue would have left after this proposal. If this client already occupies more than that, reject the
+        // proposal. This rule always leaves room for another client.
         let room =
             (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
         let greedy = matches!(lane, ProposalSource::Client(_)) && queue.proposals.queued_cost(origin) > room as u64;
-        // An empty queue accepts anything; otherwise a proposal above the limit could never be proposed.
+        // An empty queue accepts a proposal of any size. Without this exception, a proposal that is larger than the queue's limit would
+        // always be rejected.
         if (full || greedy) && !queue.proposals.is_empty() {
             return Err(ProposeError::Overloaded { waiting: queue.items, retry_after_ms: RETRY_AFTER_MS });
         }
@@ -146,7 +147,7 @@ impl Queue {
         true
     }
 
-    /// Waits until the proposer is woken with commands queued, and takes the commands for the next log entry.
+    /// Waits until the proposer is woken and the queue contains commands. Then takes the commands for the next log entry.
     pub(super) async fn next_group(&self) -> ProposalGroup {
         loop {
             self.wake.notified().await;
@@ -168,8 +169,8 @@ impl Queue {
         let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
         lanes.internal.move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
         let had_clients = lanes.take_client_commands(&mut group, self.in_flight_max);
-        // If no client proposal fitted, let clients go first next time. Otherwise a proposal larger than the space reserved for clients
-        // would never be taken.
+        // If no client proposal fitted into this log entry, let clients go first in the next entry. Without this rule, a proposal would
+        // wait for ever if it exceeded the space reserved for clients.
         lanes.clients_first = had_clients && group.client_items == 0;
         lanes.internal.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
         if !group.items.is_empty() && lanes.internal.items + lanes.clients.items > 0 {
@@ -189,7 +190,7 @@ impl Queue {
         let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
         // Also wake the proposer when nothing is in flight any more. A client stream under backpressure can stall between `push` and
-        // `notify_proposer`, which would leave its commands unnoticed.
+        // `notify_proposer`, and without this wake-up the proposer would not notice the stream's commands.
         let is_awaited = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
         drop(lanes);
         if is_awaited {
@@ -216,8 +217,8 @@ impl Queue {
 }
 
 impl SourceQueues {
-    /// Adds client commands to `group` until the next command does not fit or the in-flight limit is reached. Returns whether client
-    /// commands were queued and the in-flight limit was not yet reached.
+    /// Adds client commands to `group` until the next command does not fit or the in-flight limit is reached. Returns false if no client
+    /// command was queued, or if the in-flight limit was already reached before this call.
     fn take_client_commands(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
         if self.clients.proposals.is_empty() {
             return false;
@@ -237,8 +238,8 @@ impl SourceQueues {
     }
 
     /// Adds commands from clients that are within their fair share, even though the limit on commands in flight is reached. Such a client
-    /// then waits only for the log entries that are already in flight, instead of also waiting for the next large entry. The excess stays
-    /// bounded, because only a limited number of entries can be in flight.
+    /// then waits only for the log entries that are already in flight, instead of also waiting for the next large entry. The number of
+    /// commands above the limit stays bounded, because only a limited number of entries can be in flight.
     fn take_low_traffic_client_commands(&mut self, group: &mut ProposalGroup) {
         let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + LOW_TRAFFIC_CLIENT_COMMANDS_MAX);
         while let Some(next) = self.clients.proposals.peek_if_within_fair_share()

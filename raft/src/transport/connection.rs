@@ -24,7 +24,7 @@ const CONNECTIONS_MAX: usize = 512;
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
 /// An unauthenticated peer must obtain the cluster key within this time, or its connection is closed.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for the last reply to arrive before a connection is closed.
+/// How long to wait before closing a connection, so that the last reply can still reach the peer.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// The open connections.

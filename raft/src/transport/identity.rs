@@ -1,4 +1,5 @@
-//! The certificate that a node presents to its peers, and the fingerprint with which it verifies their certificates.
+//! A node's TLS identity: the certificate that it presents to its peers, and the fingerprint that it uses to verify the peers'
+//! certificates.
 
 use parking_lot::RwLock;
 use sched_trust::{
@@ -28,8 +29,8 @@ struct CurrentCredentials {
 }
 
 impl Identity {
-    /// Returns the identity of the node with the key `key` and this certificate. Other nodes must have a certificate issued by the cluster
-    /// whose fingerprint is `trusted`.
+    /// Creates a node's identity from its `key` and `certificate`. Other nodes must have a certificate issued by the cluster whose
+    /// fingerprint is `trusted`.
     ///
     /// # Errors
     /// Fails if the certificate cannot be used.

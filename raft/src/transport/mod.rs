@@ -1,8 +1,8 @@
-//! The network between peers: where their messages leave and enter a node.
+//! The network layer, which carries messages between peers.
 //!
-//! A replica calls its peers and serves their calls through a [`Network`]. In production that is [`Tcp`]: it alone opens and accepts
-//! connections, so encryption belongs there. The simulation passes its own implementation. An implementation only identifies the sender of
-//! a request ([`RemoteEnd`]). `net/senders.rs` decides what the sender may do.
+//! A replica calls its peers and serves their calls through a [`Network`]. The production implementation is [`Tcp`]. Only `Tcp` opens and
+//! accepts connections, so it also handles encryption. The simulation passes its own implementation. An implementation only identifies the
+//! sender of a request ([`RemoteEnd`]). `net/senders.rs` decides what the sender may do.
 
 mod connection;
 mod identity;
@@ -30,9 +30,9 @@ pub trait Network: Send + Sync {
     /// Returns the hash of this node's public key, by which its peers recognize it.
     fn public_key_hash(&self) -> KeyHash;
 
-    /// Returns a connection to an address, `host:port`. It is resolved and dialled on first use, and again after a failure.
+    /// Returns a connection to an address, `host:port`. The address is resolved and dialled on first use, and again after a failure.
     ///
-    /// The server must have the key `key`. If `key` is `None`, the server may be any node of the cluster.
+    /// The hash of the server's public key must equal `key`. If `key` is `None`, the server may be any node of the cluster.
     ///
     /// # Errors
     /// Fails if the address is invalid.

@@ -17,7 +17,7 @@ struct Inner {
     address: Option<IpAddr>,
     /// Permit that counts this connection towards the limit on unauthenticated connections. `None` once the peer is authenticated.
     stranger: Mutex<Option<OwnedSemaphorePermit>>,
-    /// Cancelled to request that the connection be closed. Also cancelled when the connection is dropped.
+    /// Cancelling this token requests that the connection be closed. The token is also cancelled when the connection is dropped.
     closed: CancellationToken,
 }
 
@@ -43,7 +43,8 @@ impl RemoteEnd {
         self.0.address
     }
 
-    /// Records that the peer may send messages. The timeout and the limit for unauthenticated connections then no longer apply to it.
+    /// Records that the peer may send messages. From then on, this connection is exempt from the limits on the number and the lifetime of
+    /// unauthenticated connections.
     pub(crate) fn mark_authenticated(&self) {
         self.0.stranger.lock().take();
     }

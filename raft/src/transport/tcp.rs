@@ -33,8 +33,8 @@ pub struct Tcp {
 }
 
 impl Tcp {
-    /// Returns the network of a node that listens on this socket. The caller binds the socket, so that a port conflict is reported before
-    /// any data is opened.
+    /// Creates a node's TCP transport, which accepts connections on `listener`. The caller binds the socket, so that a port conflict is
+    /// reported before the node opens its stored data.
     ///
     /// # Errors
     /// Fails if the socket cannot be used by an async runtime.
@@ -109,11 +109,12 @@ impl Network for Tcp {
     }
 }
 
-/// Converts a connection error to a gRPC status. If the server has an unexpected identity, the status is `FailedPrecondition`, as for a
-/// rejected message, because an operator must fix the cause.
+/// Converts a connection error to a gRPC status. If the server has an unexpected identity, the status is `FailedPrecondition`, because an
+/// operator must fix the cause. A peer returns the same status when it rejects a message.
 fn connect_error_status(error: Error) -> Status {
     match UntrustedServerError::find_in_error_chain(&error) {
-        // Replace the error's usual text. It advises clients to use another token or fingerprint, which does not help a node.
+        // Use a special error message here. The usual message advises clients to use another token or fingerprint, and that advice does not
+        // help a node.
         Some(UntrustedServerError::Cluster { expected, found }) => Status::failed_precondition(format!(
             "has another cluster key: its fingerprint is {found}, that of this node {expected}; all nodes need the same key, so empty the data \
              folder of the node with the wrong one, and start it with the right --cluster-key-file"

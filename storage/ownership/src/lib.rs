@@ -1,7 +1,7 @@
-//! Restricts access to the data folder to its owner.
+//! Ensures that only the owner of the data folder can access it.
 //!
-//! The files contain all task data, so other users must not read them. Other users must not have created any of them either: a symbolic
-//! link or another user's file could make this process read or overwrite something else.
+//! The files contain all task data, so other users must not read them. The folder must also contain nothing that another user has created,
+//! because a symbolic link or another user's file could make this process read or overwrite something else.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
@@ -48,15 +48,17 @@ fn io_error<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) 
     move |source| AccessError::Io { path: path.to_owned(), action, source }
 }
 
-/// Restricts access to a data folder and its contents to the owner. Skips the contents of `exempt`, the subfolders in which runs keep their
-/// files. If this process runs as root, these subfolders can belong to the user that executes the runs.
+/// Makes a data folder and its contents accessible only to the owner. `exempt` lists the subfolders in which runs keep their files. The
+/// contents of these subfolders are left unchanged. If this process runs as root, these subfolders can belong to the user that executes the
+/// runs.
 ///
 /// # Errors
 /// Fails if the folder or a file in it belongs to another user, or if a file in it is a symbolic link.
 pub fn restrict_to_owner(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
     // Follow symbolic links here, because the operator may have made the folder itself a link.
     let meta = fs::metadata(folder).map_err(io_error(folder, "read the owner"))?;
-    // A volume that is mounted for this process's group belongs to root. So accept a folder that root owns, unless it is world-writable.
+    // Accept a folder that root owns, unless it is world-writable. Mounted volumes need this exception: root owns them, and this process
+    // gets access through the group permissions.
     let is_volume = meta.uid() == 0 && meta.mode() & WRITABLE_BY_ALL == 0;
     if !is_owned_by_current_user(&meta) && !is_volume {
         return Err(wrong_owner_error(folder, &meta));
@@ -72,7 +74,7 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
         if entry.file_name() == LOST_AND_FOUND {
             continue;
         }
-        // `entry.metadata()` below describes the entry itself, because it does not follow symbolic links.
+        // `entry.metadata()` below does not follow symbolic links, so it describes a link itself and not the link's target.
         let is_exempt = exempt.contains(&path);
         let meta = match entry.metadata() {
             // Ignore the error. A run can mount a file system on its folder, and that file system may deny access even to root.

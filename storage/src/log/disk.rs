@@ -51,7 +51,7 @@ impl LogDb {
         codec::decode(kind, &bytes).map_err(damaged)
     }
 
-    /// Adds `standing` to `batch`. It must summarize the log as it will be once the batch is written.
+    /// Adds the log summary `standing` to `batch`. The summary must describe the log as it will be once the batch is written.
     pub(super) fn put_summary(&self, batch: &mut WriteBatch, standing: &LogSummary) -> Result<()> {
         batch.put_cf(self.cf(LOG_META_COLUMN_FAMILY)?, KEY_SUMMARY, codec::encode(Kind::LogStanding, standing));
         Ok(())
@@ -106,7 +106,8 @@ impl LogDb {
         })
     }
 
-    /// Reads entries from disk up to the index `before`. Returns the first missing index, if any.
+    /// Reads entries from disk, and stops before it reaches the index `before`. If an entry is missing, returns the index of the first
+    /// missing entry.
     pub(super) fn read(&self, read: &mut RangeRead, before: u64) -> Result<Option<u64>> {
         let from = encode_entry_key(read.at);
         let mut options = ReadOptions::default();

@@ -59,7 +59,7 @@ impl LogSummaryTracker {
         self.prints.is_empty()
     }
 
-    /// Increments the write number and returns the summary to store with that write.
+    /// Increments the write number, and returns the summary to store with the next write.
     pub(super) fn next_write_summary(&mut self) -> LogSummary {
         self.standing.number += 1;
         self.standing.clone()

@@ -32,12 +32,12 @@ use tail::Tail;
 use tokio::sync::oneshot;
 use writer::{Change, QueuedWrite, Writer};
 
-/// Subfolder of the log's database in the group's folder.
+/// Name of the folder that holds the log's database. It is inside the Raft group's folder.
 const FOLDER: &str = "log";
 /// The sync marker file, in the group's folder.
 const SYNC_MARKER_FILE: &str = "SYNCED";
 
-/// The log and its writer thread, which ends when this is dropped.
+/// The log and its writer thread. Dropping this value ends the thread.
 pub(crate) struct RocksLog {
     log: Arc<Log>,
     writer: Option<JoinHandle<()>>,
@@ -63,7 +63,7 @@ struct LogState {
     /// Writes that wait for the writer thread. The queue needs no limit of its own, because the Raft layer limits the entries in flight,
     /// and an entry stays in flight until it is durable.
     queue: VecDeque<QueuedWrite>,
-    /// Number of truncations and purges so far. A read restarts if this number changes while it is in progress.
+    /// Number of truncations and purges so far. If this number changes during a read, the read starts again.
     removals: u64,
     failure: Option<StorageError>,
     closing: bool,
@@ -124,7 +124,8 @@ impl RocksLog {
             None => change(&mut state),
         };
         let reply = changed.map(|change| {
-            // If nothing changed, queue an empty append. The caller may rely on all earlier writes being durable when the future completes.
+            // If nothing changed, queue an empty append anyway. This guarantees that all earlier writes are durable when the future
+            // completes, which the caller may rely on.
             let change = change.unwrap_or(Change::Append { first: state.tail.next_index(), entries: Vec::new() });
             let (sender, reply) = oneshot::channel();
             // The receiver may be gone; that is not an error.

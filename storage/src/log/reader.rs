@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 /// Result of reading from memory.
 enum MemoryReadResult {
-    /// The end of the range or the byte limit is reached.
+    /// The read has reached the end of the range or the byte limit.
     Done,
     /// Entries before this index are only on disk.
     Disk(u64),
-    /// Entries were removed during the read, so it must restart.
+    /// The read must restart, because entries were removed while it was in progress.
     Again,
 }
 

@@ -9,7 +9,7 @@ const ENTRY_OVERHEAD: usize = 64;
 
 struct Entry {
     bytes: Bytes,
-    /// Number of the write that contains the entry. The entry can be evicted once this write is durable.
+    /// Sequence number of the disk write that stores this entry. The entry can be evicted from memory once that write is durable.
     write: u64,
 }
 
@@ -27,7 +27,7 @@ fn memory_bytes(entry: &Entry) -> usize {
 }
 
 impl Tail {
-    /// Returns an empty tail for a log whose next entry is `next`.
+    /// Creates an empty tail. `next` is the index that the next log entry will have.
     pub(super) fn new(next: u64, bytes_max: usize) -> Self {
         Self { next, entries: VecDeque::new(), bytes: 0, bytes_max }
     }

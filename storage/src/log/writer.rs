@@ -11,7 +11,7 @@ use rocksdb::{WriteBatch, WriteOptions};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Maximum size of a batch. Larger batches would delay their first write without reducing the load on the disk.
+/// Maximum size of a batch. In a larger batch, the first write would have to wait longer, and the load on the disk would be no lower.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A change to the log.

@@ -57,7 +57,8 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks names and sizes, because names become paths and sizes take disk space.
+    /// Validates the names and file sizes in the manifest. The check is needed because the names are used as paths, and the files will take
+    /// up disk space.
     pub(super) fn check(&self) -> Result<(), String> {
         if !is_plain_name(&self.id) {
             return Err(format!("invalid snapshot name {:?}", self.id));

@@ -30,7 +30,7 @@ pub(crate) struct RocksSnapshots {
 }
 
 impl StoredSnapshots {
-    /// Combines the stored snapshots with the tables from which new snapshots are taken.
+    /// Creates a `RocksSnapshots` handle from these stored snapshots. `state` holds the tables from which the handle takes new snapshots.
     pub(crate) fn with_state_tables(self, state: RocksState) -> RocksSnapshots {
         RocksSnapshots { stored: Arc::new(self), state }
     }
@@ -85,7 +85,8 @@ impl RocksSnapshots {
         Ok(format!("{index}-{term}-{:016x}", random_snapshot_suffix(&self.stored.folder())?))
     }
 
-    /// Hashes, syncs and stores the files of a checkpoint. Files that it shares with the previous snapshot are not hashed or synced again.
+    /// Hashes, syncs and stores the files of a checkpoint. Files that the checkpoint shares with the previous snapshot are not hashed or
+    /// synced again.
     fn store_checkpoint(&self, scratch: ScratchDir, applied: AppliedState) -> Result<Arc<StoredSnapshot>> {
         let id = self.new_snapshot_id(&applied)?;
         let before = self.stored.newest();

@@ -13,8 +13,8 @@ use std::path::Path;
 /// Remedy when received data does not match the manifest.
 const REMEDY_SEND_AGAIN: &str = "the transfer restarts; if this repeats, check the sender's disk and the network";
 
-/// A snapshot file is synced each time this many bytes have been received. A sync of the Raft log has to wait while a snapshot file is
-/// synced, so a single sync at the end would stall the log while the disk writes the whole file.
+/// A snapshot file is synced each time this many bytes have been received. Syncs of the Raft log have to wait for each such sync. If the
+/// file were synced only once at the end, the log would stall until the whole file is on disk.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
 /// A snapshot being received.
@@ -67,7 +67,7 @@ impl SnapshotWriter for IncomingSnapshot {
     fn write_chunk(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.scratch.path().join(file);
         let Some(known) = self.manifest.file(file) else {
-            // Report the folder, not the joined path: the peer chose the name, which may point anywhere.
+            // Name the folder in the error instead of `path`. The peer chose the file name, so `path` could point anywhere.
             let problem = format!("received a chunk of {file:?}, which is not in the snapshot's manifest");
             return Err(StorageError::precondition_violated(self.scratch.path(), problem));
         };

@@ -67,7 +67,7 @@ impl StoredSnapshots {
         &self.context
     }
 
-    /// Adds a folder with complete and durable files to the stored snapshots.
+    /// Stores the folder `files` as a new snapshot. The files in it must already be complete and durable.
     pub(super) fn store(&self, files: ScratchDir, manifest: Manifest) -> Result<Arc<StoredSnapshot>> {
         files::replace_file_atomically(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
         let folder = self.folder().join(&manifest.id);
@@ -145,8 +145,8 @@ impl StoredSnapshot {
         self.verified.lock().insert(name.to_owned());
     }
 
-    /// Returns the manifest entry for this snapshot's `.sst` file `name`, if `path` is a hard link to that file. The entry's hash is then
-    /// valid for `path`, because RocksDB never changes `.sst` files.
+    /// Checks whether `path` is a hard link to the `.sst` file called `name` in this snapshot. If so, returns that file's manifest entry.
+    /// The hash in the entry is valid for `path` too, because RocksDB never changes `.sst` files.
     pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
         let file = self.manifest.file(name).filter(|_| name.ends_with(".sst"))?;
         let (own, other) = (fs::metadata(self.folder.join(name)).ok()?, fs::metadata(path).ok()?);
@@ -181,7 +181,8 @@ impl Drop for StoredSnapshot {
         if !self.replaced.load(Ordering::Relaxed) {
             return;
         }
-        // Rename first: a partly removed snapshot would be reported as damaged at the next start.
+        // Move the snapshot's folder away before deleting it. If a partly deleted snapshot stayed in place, the node would report it as
+        // damaged at the next start.
         let away = self.tmp.join(format!("gone-{}", self.manifest.id));
         let gone = files::remove_tree(&away).and_then(|()| files::rename(&self.folder, &away));
         if let Err(e) = gone.and_then(|()| files::remove_tree(&away)) {

@@ -23,7 +23,7 @@ self_cell::self_cell!(
 /// A key that sorts after all keys in the tables. Lookups for this key or a greater key bypass the cached empty range.
 const KEY_UPPER_BOUND: [u8; 40] = [0xff; 40];
 
-/// Maximum number of consecutive tombstones (deletion markers) that a read may skip if it must be quick. Skipping this many takes about 0.1
+/// Maximum number of consecutive tombstones (deletion markers) that a quick, memory-only read may skip. Skipping this many takes about 0.1
 /// ms.
 const TOMBSTONE_SKIPS_MAX: u64 = 1000;
 
@@ -44,9 +44,9 @@ pub(super) struct DatabaseSnapshotLayer {
     options: [ReadOptions; 2],
     snapshot: OwnedSnapshot,
     gaps: Mutex<EmptyRangesByTable>,
-    /// For each table, a key range that is known to be empty. It surrounds the first key that a lookup did not find. New keys, such as
-    /// request keys, are mostly ordered by time. So nearly all later lookups for missing keys fall into this range and need no database
-    /// read.
+    /// For each table, a key range that is known to be empty. The range is recorded the first time that a lookup finds nothing, and
+    /// surrounds the missing key. Nearly all later lookups for missing keys fall into this range, because new keys, such as request keys,
+    /// are mostly ordered by time. Those lookups need no database read.
     vacant: [OnceLock<Range<Vec<u8>>>; Table::ALL.len()],
 }
 
@@ -109,8 +109,8 @@ impl DatabaseSnapshotLayer {
         let value = value.map_err(|e| db.convert_error("read the tables", &e))?;
         if value.is_none() && vacant.get().is_none() && key < KEY_UPPER_BOUND.as_slice() {
             let range = match (self.empty_range_around(table, key, reach), reach) {
-                // The search probably failed because it met too many tombstones, so do not cache a range. If the cause was a damaged file,
-                // a later read of that file will report the damage.
+                // Ignore the error, and assume that any key may exist. The search for an empty range probably failed because it met too
+                // many tombstones. If the cause was a damaged file, a later read of that file will report the damage.
                 (Err(_), ReadScope::Disk) => Range::default(),
                 (range, _) => range?,
             };

@@ -1,10 +1,10 @@
 //! The write-back buffer: the newest changes of the tables, before RocksDB gets them.
 //!
 //! Most changes are short-lived. A run is written when it is created, assigned and completed, and enters and leaves three indexes on the
-//! way. Without the buffer, RocksDB would store, flush and compact every version, and a tombstone for each index entry. The buffer passes
-//! on only the last version, and nothing for a key that was created and deleted again.
+//! way. Without the buffer, RocksDB would store, flush and compact every version, and a tombstone for each index entry. With the buffer,
+//! RocksDB gets only the last version of each key. It never sees a key that was created and then deleted within the buffer.
 //!
-//! The buffer keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
+//! The buffer itself keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
 
 use crate::record::AppliedState;
 use sched_core::tables::{Change, Changes, InlineKey, Pair, Table};
@@ -13,8 +13,8 @@ use std::ops::Range;
 
 /// Estimated memory for one key in a B-tree. It is twice the key's size, because the tree's nodes are about half full.
 const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
-/// Number of deletions in one table at which the buffer counts as full. Deletions are limited because a scan has to step over each deleted
-/// key.
+/// The buffer counts as full once it holds this many deletions for one table. Deletions are limited because a scan has to step over each
+/// deleted key.
 const DELETIONS_MAX: usize = 4096;
 /// Number of range deletions at which the buffer counts as full. They are limited because a read has to check every deleted range.
 const RANGE_DELETIONS_MAX: usize = 16;
@@ -83,8 +83,8 @@ impl Buffer {
         Self { applied, ..Self::default() }
     }
 
-    /// Returns an empty buffer to follow this buffer. It reserves a little more space than this buffer uses, so that it probably needs no
-    /// reallocation.
+    /// Returns the empty buffer that takes over from `self`. The new buffer reserves a little more space than `self` uses, so it will
+    /// probably need no reallocation.
     pub(super) fn new_next_buffer(&self) -> Self {
         Self {
             versions: Vec::with_capacity(self.versions.len() + self.versions.len() / 8),
@@ -103,7 +103,7 @@ impl Buffer {
         &self.applied
     }
 
-    /// Whether this buffer is full, so that the next batch must go into a new buffer.
+    /// Whether this buffer is full. If it is, the next batch must go into a new buffer.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
         self.key_bytes + self.values.len() + size_of_val(self.versions.as_slice()) >= bytes_max
             || self.ranges.len() >= RANGE_DELETIONS_MAX

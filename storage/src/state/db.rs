@@ -22,7 +22,7 @@ const BATCH_OVERHEAD: usize = 512;
 
 /// An open database of state tables.
 pub(crate) struct StateDb {
-    /// `None` only during `drop`, which closes the database before it removes the folder.
+    /// The open database. It is `None` only during `drop`, which closes the database before removing the folder.
     db: Option<DB>,
     folder: PathBuf,
     remove_when_closed: AtomicBool,
@@ -42,7 +42,8 @@ impl StateDb {
         let scratch = ScratchDir::new(folder.clone())?;
         let db = Self::new(ctx.shared.open_state(&folder, true, REMEDY_REBUILD)?, folder, ctx);
         db.write(Self::new_write_batch(0, &AppliedState::default()))?;
-        // Flush the `applied` record before switching to these tables, because current tables that lack this record count as damaged.
+        // Flush the `applied` record before switching to these tables, because the tables in use count as damaged if that record is
+        // missing.
         db.flush()?;
         scratch.keep();
         current.switch_to(number)?;

@@ -15,8 +15,9 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 pub(super) const GAP_TOMBSTONES_MIN: u64 = 32;
 /// Maximum number of gaps (empty key ranges) per table. If there are more, the gap that skips the fewest tombstones is dropped.
 const GAPS_MAX: usize = 64;
-/// A gap (empty key range) is split at each key that is written into it, up to this many keys. If there are more keys, the range from the
-/// last split to the greatest new key no longer counts as empty.
+/// Maximum number of times that new keys can split a gap (an empty key range). Each key that is written into a gap splits the gap in two.
+/// Once this limit is reached, the remaining new keys are handled together: the whole range from the last split to the greatest new key no
+/// longer counts as empty.
 const SPLIT_KEYS_MAX: usize = 16;
 
 /// The key ranges (gaps) that are known to be empty in one table at one point in time.

@@ -46,7 +46,8 @@ pub(crate) struct RocksState {
 struct Inner {
     /// The writer's current buffers and database snapshot, published here so that readers need no lock.
     layers: ArcSwap<Layers>,
-    /// Locked while tables are written or replaced, so that no batch is written to replaced tables.
+    /// The writer, and the pointer to the tables' current folder. The lock is held while the tables are written or replaced, so that no
+    /// batch goes to tables that have already been replaced.
     writing: Mutex<(Writer, CurrentFolderPointer)>,
     context: GroupContext,
 }
@@ -64,8 +65,8 @@ impl Inner {
         before.finish()?;
         let last = {
             let writer = &mut self.writing.lock().0;
-            // Rotate only if the pending flush is still the same. If it has changed, another thread has already rotated the buffer or
-            // replaced the tables.
+            // Rotate the write buffer only if the pending flush is still `before`. A different pending flush means that another thread has
+            // already rotated the buffer or replaced the tables.
             if Arc::ptr_eq(&writer.pending_buffer_flush(), &before) {
                 self.rotate_write_buffer(writer)?;
             }
@@ -163,8 +164,8 @@ impl StateStore for RocksState {
     }
 }
 
-/// Returns the newest snapshot, provided that it includes all entries that were purged from the log. Such a snapshot supplies the entries
-/// that the tables lack.
+/// Returns the newest snapshot, from which the tables can recover the entries that were purged from the log. Fails if there is no snapshot
+/// that includes all purged entries.
 fn find_covering_snapshot(
     folder: &std::path::Path,
     applied: &AppliedState,

@@ -23,8 +23,8 @@ pub(super) struct Layers {
     pub(super) base: Arc<DatabaseSnapshotLayer>,
 }
 
-/// A consistent, owned view of the tables, which is cheap to create. Until it is dropped, its buffers stay in memory, and its tables stay
-/// on disk even if they are replaced.
+/// A consistent, owned view of the tables, which is cheap to create. As long as the view exists, it keeps the buffers that it reads in
+/// memory. It also keeps the tables on disk, even if newer tables have replaced them.
 pub(super) struct LayeredView {
     layers: Arc<Layers>,
     /// Number of the newest batch that this view can see in the open buffer.
@@ -90,7 +90,7 @@ impl LayeredView {
                 break;
             }
         }
-        // The stable sort merges the two sorted halves in one pass.
+        // `pairs` consists of two lists that are each sorted already, so the stable sort only has to merge them in one pass.
         pairs.sort_by(|(a, _), (b, _)| if query.is_descending { b.cmp(a) } else { a.cmp(b) });
         pairs.truncate(limit);
         Ok(pairs)

@@ -75,7 +75,7 @@ impl Writer {
         let next = Arc::new(BufferFlush { layers: Arc::new(Layers { open, sealed, base }), written: OnceLock::new() });
         let before = std::mem::replace(&mut self.write_back, next.clone());
         let write = move || {
-            // Free the old buffer on this background thread, because that takes a millisecond.
+            // Free the old buffer on this background thread, because freeing it takes a millisecond.
             drop(before);
             // The result can be ignored here, because it is stored and the next call to `finish` returns it.
             let _ = next.finish();

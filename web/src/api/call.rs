@@ -63,7 +63,8 @@ type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send 
 /// Builds the gRPC request for a task from options of type `T`. The command line uses the same option types.
 type ToMessage<T, R> = fn(&T, &str, &RequestScope<'_>) -> Result<R, Rejection>;
 
-/// Builder for a route that makes a single gRPC call with the request `R`. Choosing the response completes the route.
+/// Builder for a route that makes a single gRPC call with the request `R`. The last builder step chooses the HTTP response and returns the
+/// finished route.
 pub(super) struct PlainRoute<R> {
     route: Route,
     start: Start<R>,

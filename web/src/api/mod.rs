@@ -57,7 +57,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
 /// Rejects a method that the path does not support. The router adds the header `Allow`.
 async fn handle_wrong_method(request: Request) -> Problem {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
-    // Like the router, this prefers a fixed path such as `/runs/retry` to `/runs/{run}`.
+    // As in the router, a fixed path such as `/runs/retry` takes precedence over a pattern such as `/runs/{run}`.
     let is_fixed = table::routes().iter().any(|route| route.path == path);
     let is_meant = |route: &&Route| route.matches_path(path) && (route.path == path || !is_fixed);
     let known = table::routes().iter().filter(is_meant);

@@ -124,7 +124,8 @@ enum Outcome {
     Refused,
 }
 
-// A string that tolerates invalid Unicode. Otherwise output that was cut within a surrogate pair would fail the worker's whole poll.
+// A string that tolerates invalid Unicode. With a plain `String`, output that was cut within a surrogate pair would fail the worker's whole
+// poll.
 #[derive(Default, JsonSchema)]
 struct Text(String);
 
@@ -189,7 +190,7 @@ struct AttemptToStart {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Value>")]
     payload: Option<String>,
-    /// The task's payload in base64, if it is not valid JSON.
+    /// The task's payload in base64. Present only if the payload is not valid JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
     /// Number of this attempt within the run, starting at 1.
@@ -368,8 +369,8 @@ impl AttemptToStart {
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
         };
-        // The parser also rejects JSON that is nested too deeply. Such a payload is sent as Base64, because embedding it could make the
-        // whole response unreadable for the worker.
+        // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as Base64. That is intended, because
+        // embedding such JSON could make the whole response unreadable for the worker.
         let is_json = serde_json::from_slice::<Value>(&action.payload).is_ok();
         let payload = is_json.then(|| String::from_utf8_lossy(action.payload.trim_ascii()).into_owned());
         let is_binary = payload.is_none() && !action.payload.is_empty();

@@ -1,5 +1,5 @@
-//! Reads and writes parts of JSON verbatim. So payloads and results pass through a node unchanged, and a result is never parsed into a
-//! tree.
+//! Reads and writes parts of JSON verbatim. Payloads and results therefore pass through a node unchanged, and a result is never parsed into
+//! a tree.
 //!
 //! serde_json's `RawValue` does the same, but `.cargo/deny.toml` forbids the Cargo feature that enables it.
 

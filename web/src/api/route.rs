@@ -46,8 +46,8 @@ type Handler = Box<dyn Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + 
 type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
 /// Declares a route that has a handler function. The arguments are, in order: the HTTP method, the path, the gRPC calls that the handler
-/// makes, the handler, the response type, and a summary. The parentheses after the handler list the structs that are parsed for it from the
-/// `query` or `body`.
+/// makes, the handler, the response type, and a summary. The handler's name may be followed by a list of structs, as in
+/// `(query: A, body: B)`. These structs are parsed from the request and passed to the handler.
 macro_rules! route {
     ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $response:ty, $summary:literal) => {
         Route::new(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary)
@@ -68,7 +68,7 @@ pub(super) const NAMESPACE_FILTER: &str = "Only this namespace";
 /// Help text for the `namespace` parameter on routes that use it either to filter a list or to resolve the name in the `task` parameter.
 pub(super) const NAMESPACE_OF_TASKS: &str = "Only this namespace; with a name in `task`, the namespace of that name";
 
-/// The declaration of a route. The router, the OpenAPI document and the checks of requests are derived from it.
+/// The declaration of a route. It is used to build the router, to generate the OpenAPI document, and to validate requests.
 pub(super) struct Route {
     pub(super) method: Method,
     /// Path without the prefix `/v1`.
@@ -265,8 +265,8 @@ impl Route {
 
 /// Estimates the memory for a body and the values parsed from it.
 fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
-    // Count the bytes that can start a value. YAML has more of them: `-`, `?`, CR, and the last bytes of the Unicode line breaks NEL, LS
-    // and PS.
+    // Estimate the number of values by counting the bytes that can come before a value, such as `[` and `,`. In YAML, these bytes also
+    // include `-`, `?`, CR, and the last bytes of the Unicode line breaks NEL, LS and PS.
     let marks: &[u8] = if is_json { b"{[,\n" } else { b"{[,\n\r-?\x85\xa8\xa9" };
     let values = body.iter().filter(|byte| marks.contains(byte)).count();
     let memory = 4 * body.len() + PARSED_VALUE_BYTES_MAX * values;
@@ -407,7 +407,8 @@ impl Precondition {
 pub(super) struct ParsedRequest {
     pub(super) node: Arc<dyn Backend>,
     pub(super) parts: Parts,
-    /// Value of the path parameter, such as a task name. Empty if the route has no path parameter. No route has more than one.
+    /// Value of the route's path parameter, such as a task name. A route has at most one path parameter. The string is empty if the route
+    /// has none.
     pub(super) subject: String,
     pub(super) route: &'static Route,
     pub(super) query: Map<String, Value>,

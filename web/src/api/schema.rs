@@ -1,4 +1,4 @@
-//! Reads a query or a body into a request struct. The struct's JSON schema says which names exist, and what each accepts.
+//! Parses a query string or request body into a request struct. The struct's JSON schema defines the allowed fields and their values.
 
 use crate::problem::Problem;
 use sched_core::Rejection;

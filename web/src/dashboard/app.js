@@ -19,7 +19,7 @@ if (typeof SharedWorkerGlobalScope !== 'undefined') {
   self.onconnect = ({ ports: [port] }) => {
     ports.add(port);
     port.onmessage = () => ports.delete(port);
-    // Send the latest event to the newly connected page. The page may have missed the event if it came after the page was rendered.
+    // Send the latest event to the newly connected page, in case the event occurred after the page was rendered but before it connected.
     if (newest) port.postMessage(newest);
   };
 } else {
@@ -118,7 +118,7 @@ function page() {
     morph($('nav'), $('nav', next));
     const forms = $$('header form', next);
     $$('header form').forEach((form, index) => forms[index] && form.setAttribute('action', forms[index].getAttribute('action')));
-    // Automatic updates keep the note that shows an action's result. It stays until the user does something else.
+    // During an automatic update, do not remove the note with an action's result. That note stays until the user does something else.
     $$(mayHold ? 'body > .note:not(.result)' : 'body > .note').forEach(note => note.remove());
     $('main').before(...$$('body > .note', next));
     morph($('main'), $('main', next));

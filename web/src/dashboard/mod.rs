@@ -68,8 +68,8 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .with_state(ui)
 }
 
-/// Redirects to the first page. Behind a proxy with a path prefix the target is absolute: the browser's URL may lack the final slash, and a
-/// relative target would then lose the prefix.
+/// Redirects to the dashboard's start page. If the node is behind a proxy with a path prefix, the redirect uses an absolute path. A
+/// relative path would lose the prefix if the browser's URL had no final slash.
 async fn redirect_to_dashboard(State(ui): State<DashboardState>, parts: Parts) -> Response {
     match session::base_path(&*ui.node, &parts).as_str() {
         "/" => redirect("ui/now"),
@@ -103,8 +103,8 @@ async fn show_page(request: PageRequest) -> Response {
         let rendered = request.ui.renders.get_or_render(request.cache_key(), change, render(&request)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
-            // The cached page may have been rendered for another viewer, whose access token was rejected. So render it again with this
-            // viewer's token. `Overloaded` is not retried, because that would add to the load.
+            // The cached error may belong to another viewer, whose access token was rejected. So render the page again with this viewer's
+            // token. `Overloaded` is not retried, because a retry would add to the load.
             Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => render(&request).await,
             rendered => rendered,
         }

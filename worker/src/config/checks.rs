@@ -114,7 +114,7 @@ pub fn parse_duration_within(
     ms.ok_or_else(|| invalid_setting(setting, &value, format!("expected a duration from {least} to {most}")))
 }
 
-/// Longest address: a DNS name has at most 253 bytes, a port five digits.
+/// Maximum length of an address, in bytes. A DNS name has at most 253 bytes, and a port has at most five digits.
 pub const ADDRESS_BYTES_MAX: usize = 260;
 
 /// Checks the syntax of an address. The host name is not resolved here, but each time a connection is opened.

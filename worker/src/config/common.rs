@@ -14,20 +14,20 @@ crate::define_settings! {
     /// The common settings as read from one source: the file, the environment or the flags. A field is `None` if that source does not set
     /// it.
     pub struct CommonSettings {
-        /// How the processes of a run are contained, so that no process outlives the run. `subreaper`, the default, uses only their
-        /// supervisor. `cgroup2` and `cgroup1` (the freezer) also use a cgroup, for workers that start few runs. `auto` selects the
+        /// How the processes of a run are contained, so that no process outlives the run. `subreaper`, the default, relies on the run's
+        /// supervisor alone. `cgroup2` and `cgroup1` (the freezer) add a cgroup, and suit workers that start few runs. `auto` selects the
         /// strongest method available.
         #[arg(long, env = "SCHED_CONTAINMENT", value_name = "HOW")]
         pub containment: Option<ProcessContainment>,
 
-        /// How long a stopping daemon waits before it terminates runs that cannot continue without it. Normally these are HTTP requests and
-        /// mails. If the daemon is a container's main process or the machine shuts down, all runs are affected.
+        /// How long a stopping daemon waits for the runs that depend on it, before terminating them. Normally only HTTP requests and mails
+        /// depend on the daemon. All runs do if the daemon is a container's main process, or if the machine is shutting down.
         #[arg(long, env = "SCHED_DRAIN_TIMEOUT", value_name = "D")]
         pub drain_timeout: Option<String>,
 
-        /// Actions that this worker executes: `command`, `container`, `http`, `kubernetes`, `mail`, `sample`; `any` or `none`. Other
-        /// actions fail on this worker, but containers and Kubernetes Jobs wait for a worker that allows them. Default: `any`, but `none`
-        /// for a node that other machines can reach and that does not run as root.
+        /// Actions that this worker executes: `command`, `container`, `http`, `kubernetes`, `mail`, `sample`; `any` or `none`. Unlisted
+        /// actions fail on this worker, except that containers and Kubernetes Jobs wait for a worker that allows them. Default: `any`, but
+        /// `none` for a node that other machines can reach and that does not run as root.
         #[arg(long, env = "SCHED_ALLOW_ACTIONS", value_name = "ACTION,…", value_delimiter = ',')]
         pub allow_actions: Option<Vec<String>>,
 
@@ -37,9 +37,9 @@ crate::define_settings! {
         #[arg(long, env = "SCHED_ALLOW_USERS", value_name = "NAME,…", value_delimiter = ',')]
         pub allow_users: Option<Vec<String>>,
 
-        /// Container engine for tasks: the socket of Docker or Podman, `auto` to detect the engine, or `none`. Every user of the socket is
-        /// root on this machine; tasks get only what `container_paths` and `container_privileges` allow. Default: `none`, or `auto` if the
-        /// cluster can only be reached from this machine and the worker does not run as root.
+        /// Container engine for tasks: the socket of Docker or Podman, `auto` to detect the engine, or `none`. Access to the socket amounts
+        /// to root access to this machine, but tasks get only what `container_paths` and `container_privileges` allow. Default: `none`, or
+        /// `auto` if the cluster can only be reached from this machine and the worker does not run as root.
         #[arg(long, env = "SCHED_CONTAINERS", value_name = "SOCKET")]
         pub containers: Option<String>,
 
@@ -62,8 +62,8 @@ crate::define_settings! {
         #[arg(long, env = "SCHED_SMTP_RELAY", value_name = "HOST:PORT")]
         pub smtp_relay: Option<String>,
 
-        /// Encryption of the connection to the relay: `none`, `starttls` (no mail is sent unless the upgrade succeeds) or `tls` from the
-        /// first byte.
+        /// How to encrypt the connection to the mail relay: `none`, `starttls` (no mail is sent unless the switch to TLS succeeds) or `tls`
+        /// (encrypted from the start).
         #[arg(long, env = "SCHED_SMTP_TLS", value_name = "HOW")]
         pub smtp_tls: Option<SmtpTls>,
 

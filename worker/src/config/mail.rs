@@ -1,4 +1,4 @@
-//! The settings of mail: a relay, how to log in to it, and a default sender.
+//! Mail settings: the relay, the login for the relay, and the default sender.
 
 use super::CommonSettings;
 use super::checks::{ConfigError, check_member_address, invalid_setting};
@@ -88,7 +88,8 @@ impl MailConfig {
         }
     }
 
-    /// Rejects relay settings if no relay is set. Otherwise the mistake would show only when the first mail fails.
+    /// Checks a configuration that has no relay. It must not set `smtp_user`, `smtp_password_file` or `smtp_ca`, because these settings
+    /// need a relay. Without this check, the mistake would show only when the first mail fails.
     fn check_unset_without_relay(&self) -> Result<(), ConfigError> {
         let problem = "means something only together with smtp_relay, for example mail.example.org:587";
         if !self.user.is_empty() {

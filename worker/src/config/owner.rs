@@ -144,9 +144,9 @@ impl OwnerRules {
         Ok(())
     }
 
-    /// Fills in defaults for the container and Kubernetes settings. If the cluster belongs to the user of this process (`is_own`), the
-    /// defaults allow everything, because commands could use the same engines and credentials anyway. Otherwise, the defaults allow
-    /// nothing.
+    /// Fills in defaults for the container and Kubernetes settings. `is_own` means that the user who runs this process also owns the
+    /// cluster. In that case the defaults allow everything, because a task's command could use the same container engines and credentials
+    /// anyway. Otherwise, the defaults allow nothing.
     pub(crate) fn with_cluster_defaults(mut self, is_own: bool) -> Self {
         let (engine, names) = if is_own {
             (EngineChoice::Auto, AllowList::ANY)
@@ -175,7 +175,7 @@ impl OwnerRules {
         queues.map(|(queue, _)| queue.to_owned()).collect()
     }
 
-    /// If exactly one Kubernetes namespace is allowed, returns it. It is the default for Jobs that do not specify a namespace.
+    /// If exactly one Kubernetes namespace is allowed, returns it. That namespace is the default for Jobs that do not specify a namespace.
     pub(crate) fn sole_kubernetes_namespace(&self) -> Option<&str> {
         let names = self.kubernetes.as_ref()?.names()?;
         names.first().filter(|_| names.len() == 1).map(String::as_str)
@@ -222,8 +222,8 @@ impl OwnerRules {
             Err(format!("the owner of this worker does not allow the {what} {given:?}{others} ({flag})"))
         };
         let kind = action.name();
-        // Exempt `Action::Worker` from the check. A node's worker uses it for the cluster's internal work, to which the rules for tasks do
-        // not apply.
+        // Exempt `Action::Worker` from the check. A node's worker uses this action for the cluster's internal work, and the rules for tasks
+        // do not apply to that work.
         if !matches!(action, Action::Worker(_)) && !self.allow_actions.allows(kind) {
             return refuse("action", kind, &self.allow_actions, "--allow-actions");
         }

@@ -42,11 +42,13 @@ use tokio::time::{sleep, timeout};
 
 /// `EX_TEMPFAIL`: the process or container asks to be run again later.
 const SNOOZE_CODE: i32 = 75;
-/// Delay of a run that exits with [`SNOOZE_CODE`]. It is fixed, because an exit code cannot carry a duration.
+/// How long a run is postponed after it exits with [`SNOOZE_CODE`]. The delay is fixed, because an exit code cannot carry a duration.
 const SNOOZE_MS: u64 = 60_000;
-/// Exit codes that suggest that the program never ran: an interpreter rejected an argument, or `env` or a shell could not start it.
+/// Exit codes that suggest that the program never ran. Either an interpreter rejected an argument (2), or `env` or a shell could not start
+/// the program (126 and 127).
 const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
-/// Value of `SHELL`, as POSIX specifies for cron. The login shell is not used, because service accounts often have `nologin`.
+/// Value of the `SHELL` variable for commands. POSIX specifies the same value for cron. The user's login shell is not used, because it is
+/// often `nologin` for service accounts.
 const SHELL: &str = "/bin/sh";
 /// How long output is still read after an unsupervised process has ended. Its children may still be writing.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -356,8 +358,8 @@ impl CommandExecutor {
     }
 }
 
-/// Puts a command's standard input into an in-memory file. With a pipe, the input would be cut short if the worker exited before the
-/// command had read it all.
+/// Puts a command's standard input into an in-memory file. A pipe is not used, because the command would lose part of its input if the
+/// worker exited before the command had finished reading.
 fn input_file(bytes: &[u8]) -> io::Result<File> {
     let file = File::from(memfd_create("input", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.write_all_at(bytes, 0)?;
@@ -426,7 +428,7 @@ pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
     identity
 }
 
-/// Returns the variable `TRACEPARENT`, if the run belongs to a trace. The task's own variables override it.
+/// Returns the variable `TRACEPARENT`, if the run belongs to a trace. If the task sets this variable itself, the task's value wins.
 pub(super) fn trace_variable(job: &Job) -> Option<(String, String)> {
     Some(("TRACEPARENT".to_owned(), job.trace?.to_string()))
 }

@@ -1,8 +1,9 @@
 //! `container`: runs an image on this machine, through Docker or Podman.
 //!
-//! The container belongs to its engine, so it survives a restart of the worker, which finds it again by its name and its record
-//! ([`crate::detached`]). The container is created under a name that is unique for the attempt, started once, and removed when the cluster
-//! has recorded the attempt's end. A [supervisor](sched_supervisor::container) ends it if the worker cannot.
+//! The container belongs to its engine, so it survives a restart of the worker. The restarted worker finds the container by its name and by
+//! the attempt's record ([`crate::detached`]). The container is created under a name that is unique for the attempt, started once, and
+//! removed when the cluster has recorded the attempt's end. A [supervisor](sched_supervisor::container) stops the container if the worker
+//! cannot do so.
 
 mod engine;
 mod log;
@@ -49,7 +50,8 @@ const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
 /// Delay before the next try if the engine or the disk fails before the container has started.
 const ENGINE_FAILURE_RETRY_DELAY_MS: u64 = 10_000;
-/// Maximum number of tries to create and start a container if the engine does not respond to the start.
+/// Maximum number of tries to create and start a container. The worker tries again if the container engine does not respond to the start
+/// request.
 const START_TRIES_MAX: usize = 3;
 /// How long a restarted worker waits for the engine to create and start a container that was requested before the restart.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -160,7 +162,7 @@ impl ContainerExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        // The supervisor knows the container by name, because the id changes if the container has to be created again.
+        // Give the supervisor the container's name instead of its id, because the id changes if the container has to be created again.
         let name = container_name(&record.cluster, &record.job);
         let supervision = self.supervision.as_ref();
         let watch =
@@ -175,8 +177,9 @@ impl ContainerExecutor {
                     None => find_adopted_container(engine, &name, action, output).await,
                 }
             };
-            // When the worker adopts a container after a restart, only a kill request interrupts the search for that container. A gentler
-            // stop request waits, because the container may have exited already, and then its real result should be reported.
+            // After a restart, the worker has to search for the container that it adopts. Only a kill request interrupts this search. A
+            // terminate request waits until the search ends, so that the worker can report the real result if the container has already
+            // exited.
             let urgency = body.as_ref().map_or(StopUrgency::Kill, |_| StopUrgency::Terminate);
             let outcome = tokio::select! {
                 found = found => match found {
@@ -325,7 +328,7 @@ impl ContainerExecutor {
     }
 }
 
-/// Creates and starts a container with this name and description, and returns its id and state.
+/// Creates the container that `body` describes, names it `name`, and starts it. Returns the container's id and state.
 async fn start(
     engine: &Engine,
     name: &str,
@@ -346,7 +349,7 @@ async fn start(
             return Ok((id, State::Running));
         }
         // The engine did not confirm the start, so remove the container. If the engine is still processing the start request, the removal
-        // makes it fail.
+        // makes that request fail.
         let removed = engine.remove(&id).await;
         removed.map_err(kill_failed_outcome)?;
         if job.delivery == DeliveryGuarantee::AtMostOnce {
@@ -369,7 +372,7 @@ async fn kill(engine: &Engine, id: &str) {
     let _ = timeout(KILL_TIMEOUT, killed).await;
 }
 
-/// Returns the sockets of the engines that this machine may have, in the order in which they are tried.
+/// Returns the paths at which to look for a container engine's socket, in the order in which to try them.
 pub(crate) fn default_engine_sockets() -> Vec<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
     let named = variable("DOCKER_HOST").and_then(|host| host.strip_prefix("unix://").map(PathBuf::from));
@@ -439,7 +442,7 @@ async fn find_adopted_container(
                 Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes())
             });
             output.set_secret_mask(SecretRedactor::new(values));
-            // Delete the output stored so far, because the whole output is copied again from the engine's log.
+            // Delete the output stored so far, because the whole output is copied again from the container engine's log.
             output.delete_previous_output().await;
             Ok((found.id, found.state))
         }

@@ -18,7 +18,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of cached HTTP clients. Each egress rule needs its own client. Clients are cached because creating a client reads the
 /// system's trusted certificates, which takes milliseconds.
 const CLIENTS_MAX: usize = 32;
-/// A host name that never resolves. Requests to forbidden addresses get it as their proxy, which makes them fail.
+/// A host name that never resolves. If a request goes to a forbidden address, the client uses this host as the proxy, so that the request
+/// fails.
 const BLOCKED_HOST: &str = "out-of-reach.invalid";
 
 type BoxedError = Box<dyn Error + Send + Sync>;
@@ -65,8 +66,9 @@ fn build_egress_client(reach: &EgressRule) -> Result<Client, String> {
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         return Err("no HTTP client: no TLS provider is installed in this process".to_owned());
     }
-    // Check the host in the proxy hook, because an IP address in a URL bypasses the DNS resolver. To make a request to a forbidden address
-    // fail, route it to a proxy whose host name the resolver rejects.
+    // Our DNS resolver blocks forbidden addresses, but it is not called if the URL contains an IP address. So also check the host in the
+    // hook that chooses a proxy. If the address is forbidden, the hook returns `BLOCKED_HOST` as the proxy. The resolver rejects that name,
+    // so the request fails.
     let rule = reach.clone();
     let forbidden = Proxy::custom(move |url| {
         let host = url.host_str().unwrap_or_default();

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 /// Header that identifies the run. All attempts send the same value, so that the server can detect a repeated request.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Number of characters of the cluster's id in the idempotency key.
+/// The idempotency key includes this many characters from the start of the cluster's id.
 const CLUSTER_ID_PREFIX_CHARS: usize = 8;
 /// Header that identifies the trace to which the request belongs.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
@@ -41,7 +41,8 @@ const RETRY_AFTER_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Delay if `Retry-After` is zero or names a time in the past.
 const RETRY_AFTER_MS_DEFAULT: u64 = 10 * 1000;
 
-/// Threads that process responses. Matching a large regular expression can take minutes, and decompressing can take seconds.
+/// Dedicated threads for processing HTTP responses. They are needed because matching a large regular expression can take minutes, and
+/// decompressing can take seconds.
 static RESPONSE_THREADS: NamespaceThreads = NamespaceThreads::new(1);
 
 /// Sends requests.
@@ -107,7 +108,8 @@ impl HttpExecutor {
             _ if outcome.verdict != Outcome::success().verdict => outcome,
             Err(problem) => Outcome::failure(problem),
             Ok(body) if has_expectations => {
-                // Mask the headers before matching. Otherwise a task could use patterns to guess a secret that the server echoes.
+                // Mask secrets in the response headers before matching the task's patterns against the headers. Without masking, a task
+                // could use its patterns to guess a secret that the server echoes.
                 let mask = |(name, value): (&HeaderName, &HeaderValue)| {
                     (name.clone(), output.redact(value.as_bytes().to_vec()))
                 };
@@ -174,8 +176,8 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         request.headers_mut().append(name, value);
     }
     if let Some(secret) = &action.secret_input {
-        // Ignore the task's `Content-Length` header, because a value that is too small would truncate the secret. If the server echoed the
-        // truncated secret, masking would not recognize it.
+        // The request body is a secret. Ignore the task's `Content-Length` header, because too small a length would truncate the secret. If
+        // the server echoed the truncated secret, masking would not recognize it.
         request.headers_mut().remove(CONTENT_LENGTH);
         *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
     } else if !action.body.is_empty() {
@@ -244,7 +246,8 @@ pub fn requested_delay_ms(status: StatusCode, headers: &HeaderMap, now: Timestam
     retry_after_ms(headers.get(RETRY_AFTER).filter(|_| is_overloaded)?.to_str().ok()?, now)
 }
 
-/// Parses `Retry-After`, in seconds or as a date. A delay of zero becomes the default delay, because the server is overloaded.
+/// Parses `Retry-After`, in seconds or as a date. A delay of zero becomes the default delay, because an overloaded server should not get an
+/// immediate retry.
 fn retry_after_ms(value: &str, now: Timestamp) -> Option<u64> {
     let value = value.trim();
     let ms = match value.parse::<u64>() {
@@ -308,7 +311,7 @@ async fn read_body(
     let text = output.redact(text);
     output.write_masked(&text).await;
     match problem {
-        // If the body was cut off at the size limit, a decompression error is expected, and is ignored.
+        // Ignore a decompression error if the body was cut off at the size limit, because the error is then expected.
         Some(problem) if room > 0 => Err(format!("the answer cannot be decompressed: {problem}")),
         _ => Ok(text),
     }

@@ -1,8 +1,9 @@
 //! The action `kubernetes`: runs a Kubernetes Job and waits for it to end.
 //!
-//! The Job runs in the Kubernetes cluster, not on this worker. Its name identifies the run and the try. A worker that takes over the run
-//! can therefore reattach to the previous worker's Job, and nothing starts twice. For this reason, a worker that is stopped or loses
-//! contact with the leader leaves the Job running, under both delivery guarantees. The worker keeps no local record of the Job.
+//! The Job runs in the Kubernetes cluster, not on this worker. The Job's name identifies the run and the try. A worker that takes over the
+//! run can therefore reattach to the previous worker's Job, and nothing starts twice. For this reason, a worker that is stopped or loses
+//! contact with the leader leaves the Job running. This applies to both at-least-once and at-most-once runs. The worker keeps no local
+//! record of the Job.
 
 pub(super) mod api;
 mod log;
@@ -39,7 +40,7 @@ const POD_LOOKUP_TRIES: usize = 5;
 /// How long to wait for the pods of a deleted Job to terminate. For comparison, a pod's default grace period is 30 s.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Maps each waiting attempt to its run, and to the reason why its pod has not started.
+/// The attempts that are waiting for their pods to start. Each value holds the id of the attempt's run, and the reason for the wait.
 pub(crate) type PodWaitReasons = BTreeMap<AttemptToken, (RunId, String)>;
 
 /// Why the wait for a Job has ended.
@@ -114,7 +115,7 @@ impl KubernetesExecutor {
     /// Returns an API client for the Job's Kubernetes namespace. Fails if the worker's owner does not allow that namespace.
     async fn api_for_job_namespace(&self, template: &Value) -> Result<Api, String> {
         let named = template["metadata"]["namespace"].as_str().or(self.rules.sole_kubernetes_namespace());
-        // If the owner allows no namespace, do not even connect to Kubernetes.
+        // If the worker's owner has not allowed any Kubernetes namespace, fail without connecting to Kubernetes.
         if self.rules.kubernetes.as_ref().is_some_and(|names| names.names().is_some_and(|names| names.is_empty())) {
             return Err("this worker runs no Jobs; start it with --kubernetes NAMESPACE".to_owned());
         }
@@ -136,7 +137,8 @@ impl KubernetesExecutor {
         let wanted = template::build_job(&cluster, job, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
-            // An attempt that only reattaches must not create the Job: a missing Job may have run already and been deleted.
+            // If the attempt is only allowed to reattach, look up the Job but never create it. Even if the Job is missing, it may already
+            // have run and been deleted.
             let answer = if job.reattach_only { api.job(&name).await } else { api.create(&wanted).await };
             let answer = match answer {
                 Err(ApiError::Exists) => api.job(&name).await,
@@ -185,7 +187,7 @@ impl KubernetesExecutor {
         delete(&api, &template::job_name(&cluster, job), Outcome::stopped()).await
     }
 
-    /// Waits until a Job has ended, or has waited for its pod too long.
+    /// Waits until a Job has ended. Gives up if the Job's pod takes too long to start.
     async fn wait_for_job_end(&self, api: &Api, name: &str, job: &Job) -> JobEnd {
         let mut since: Option<(Duration, Instant)> = None;
         loop {
@@ -237,7 +239,8 @@ impl KubernetesExecutor {
 async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
     let give_up = Instant::now() + DELETE_TIMEOUT;
     loop {
-        // Repeat the deletion until the Job is missing, because a request to create it may still be in flight.
+        // Repeat the deletion until Kubernetes reports that the Job does not exist, because a request to create the Job may still be in
+        // flight.
         let problem = match api.delete(name).await {
             Err(ApiError::Missing) => return outcome,
             Ok(()) => "its pods do not end".to_owned(),
@@ -272,7 +275,8 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
         return Outcome::success().with_code(code);
     }
     let is_late = [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
-    // If the task has no time limit, the deadline came from the Job's template, and counts as an ordinary failure.
+    // Report a timeout only if the task has a time limit. Otherwise the deadline came from the Job's template, and exceeding it counts as
+    // an ordinary failure.
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
         return Outcome::stopped_with_cause(StopCause::TimeLimit(limit)).with_code(code);
     }

@@ -39,7 +39,7 @@ use tokio::io::AsyncReadExt;
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// Delay after a temporary rejection. A relay that uses greylisting expects another try after some minutes.
 const SNOOZE_MS: u64 = 5 * 60 * 1000;
-/// Timeout of the reply to `QUIT`, which does not affect the outcome.
+/// Timeout for the relay's reply to `QUIT`. That reply does not affect the attempt's outcome.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Reply code with which a relay closes the connection. It does not mean that the current recipient was rejected.
 const SMTP_CLOSING_CODE: u16 = 421;
@@ -270,7 +270,8 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
     };
     let (first, later) = if relay.tls == SmtpTls::Tls { (tls, None) } else { (None, tls) };
     let connected = async {
-        // Strict relays refuse a client that greets as `localhost` or `[127.0.0.1]`.
+        // Use this machine's host name in the SMTP greeting, because strict relays reject a client that calls itself `localhost` or
+        // `[127.0.0.1]`.
         let (to, name) = ((relay.host.as_str(), relay.port), ClientId::Domain(crate::standalone::hostname()));
         let mut connection = AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
         if let Some(tls) = later {
@@ -349,7 +350,7 @@ fn refused_recipients_outcome(relay: &Relay, refused: &[(Address, smtp::Error)],
     undelivered_outcome(relay, &format!(" for {}{others}", named.join(", ")), &errors)
 }
 
-/// Returns the outcome for an SMTP error that affects the whole mail, including a relay that does not reply.
+/// Returns the outcome for an SMTP error that affects the whole mail. A missing reply from the relay counts as such an error.
 fn smtp_error_outcome(relay: &Relay, error: &smtp::Error) -> Outcome {
     let mut what = format!(": {}", format_error_chain(error));
     // Add a hint, because `openssl req -x509` by default marks a self-signed certificate as a CA certificate, which is not valid for a

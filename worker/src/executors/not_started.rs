@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// How long a run is postponed if this machine has run out of processes, memory, file handles or disk space.
 const NO_RESOURCES_DELAY_MS: u64 = 5_000;
-/// How long a run is postponed if the supervisor never tried to start its program, because the lease was too old or all start requests were
-/// lost.
+/// How long a run is postponed if the supervisor never tried to start the run's program. This happens if the lease was too old, or if all
+/// start requests were lost.
 const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
 /// Maximum length of a script's `#!` line, as in the kernel.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
@@ -61,8 +61,8 @@ pub(super) fn explain_start_error(
     errno: Errno,
 ) -> Option<String> {
     let file = find_program(program, dir, path);
-    // Treat "permission denied" as "not found" if the program does not exist. The system reports that error for any missing program if the
-    // user cannot enter one of the folders in `PATH`.
+    // Treat "permission denied" as "not found" if the program does not exist. If the user cannot enter one of the folders in `PATH`, the
+    // system reports "permission denied" for every missing program.
     let errno = match (errno, &file) {
         (Errno::ACCESS, None) if !program.contains('/') => Errno::NOENT,
         _ => errno,
@@ -109,19 +109,22 @@ fn open_regular(path: &Path) -> io::Result<File> {
     if !place.metadata()?.is_file() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // Reopen the checked file through its descriptor, since the path may have changed. `NONBLOCK` avoids waiting for a file lease.
+    // Reopen the file through its descriptor, because `path` may point to a different file by now. With `NONBLOCK`, the call does not wait
+    // if another process holds a Linux file lease on the file.
     let same = format!("/proc/self/fd/{}", place.as_raw_fd());
     open(OFlags::NONBLOCK, Path::new(&same))
 }
 
-/// Returns a hint if a script's `#!` line ends with CRLF. With `#!/usr/bin/env bash`, `env` starts, and then fails to find `bash\r`.
+/// Returns a hint if a script's `#!` line ends with CRLF. For example, if the line is `#!/usr/bin/env bash`, the program `env` starts but
+/// fails to find `bash\r`.
 pub(super) fn crlf_shebang_hint(program: &str, place: StartPlace<'_>) -> Option<String> {
     let line = read_shebang(&find_program(program, place.dir, place.path)?)?;
     let line = line.strip_suffix('\r')?;
     Some(format!("the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes such ends"))
 }
 
-/// Explains "not found" for a program that exists: its interpreter or loader is missing.
+/// Returns the error message for a program that exists, but failed to start with "not found". This happens if the program's interpreter or
+/// loader is missing.
 fn describe_missing_interpreter(program: &str, file: &Path) -> String {
     let Some(named) = read_shebang(file) else {
         return format!(

@@ -1,5 +1,5 @@
-//! A process without a [supervisor](sched_supervisor), for workers inside tests. It leads its own process group. Descendants that leave the
-//! group are not killed.
+//! Runs a process without a [supervisor](sched_supervisor), for workers inside tests. The process leads its own process group. Descendants
+//! that leave the group are not killed.
 
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use std::io;
@@ -16,8 +16,8 @@ use tokio::process::{Child, Command};
 pub(super) struct ProcessGroup {
     child: Child,
     group: Pid,
-    /// A pidfd that becomes readable when the process exits. It is `None` if the kernel does not support pidfds. The exit is then detected
-    /// by reaping the process.
+    /// A pidfd that becomes readable when the process exits. If the kernel does not support pidfds, this field is `None`, and the exit is
+    /// detected by reaping the process.
     ended: Option<AsyncFd<OwnedFd>>,
     reaped: bool,
 }

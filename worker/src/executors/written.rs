@@ -29,8 +29,9 @@ impl WrittenOffsets {
     }
 }
 
-/// Writes the chunks that `read` sends to `output`, until `read` completes. Reading and writing are separate futures, so that the read can
-/// be cancelled without cancelling a write. After a cancelled write, it would be unknown how much of the chunk had reached the output.
+/// Receives chunks from `read` and writes them to `output`, until `read` completes. Reading and writing are separate futures, so that the
+/// read can be cancelled without cancelling a write. After a cancelled write, it would be unknown how much of the chunk had reached the
+/// output.
 pub(super) async fn copy_log<F: Future>(
     output: &mut OutputWriter,
     read: impl FnOnce(Sender<Vec<u8>>) -> F,

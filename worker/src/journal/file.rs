@@ -97,7 +97,8 @@ impl JournalFile {
         Ok(())
     }
 
-    /// Appends records, and syncs the file once for each block that they fill. Returns the records that a caller is waiting for.
+    /// Appends records in blocks, and syncs the file after each block. Returns an `AwaitedRecord` for each of these records that the engine
+    /// is waiting for.
     pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<AwaitedRecord>> {
         let marks = records.iter().filter_map(Record::awaited_record).collect();
         for records in split_into_blocks(records.into_iter()) {
@@ -116,7 +117,8 @@ impl JournalFile {
         Ok(marks)
     }
 
-    /// Compacts the file. Drops an attempt's records if the leader has already stored its result. The journal's position stays the same.
+    /// Compacts the file. Drops an attempt's records if the leader has already stored that attempt's result. The journal's position stays
+    /// the same.
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
         let (file, bytes) = write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
         self.file = file;
@@ -162,7 +164,8 @@ fn write_new(
     Ok((file, bytes))
 }
 
-/// Renames a journal that is no longer used, so that an operator can inspect it. This replaces the previously archived journal.
+/// Archives a journal that is no longer used, by renaming its file, so that an operator can inspect it. Any previously archived journal is
+/// overwritten.
 fn archive_refused_journal(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(FILE_NAME), dir.join("journal.refused"))
 }

@@ -97,8 +97,8 @@ impl Default for JournalOptions {
 pub(crate) struct Journal {
     writer: Writer,
     events: mpsc::UnboundedReceiver<Event>,
-    /// The journal's id and position, and the nonces with which the worker has requested sessions. The values are as of the writer's last
-    /// event.
+    /// The journal's state as last reported by the writer thread: its id, its position, and the nonces with which the worker has requested
+    /// sessions.
     state: sched_engine::JournalInfo,
     failed: Option<String>,
     /// Keeps other processes from opening the journal.
@@ -119,7 +119,7 @@ impl Journal {
         let mut file = JournalFile::open(dir, options.sync)?;
         let recovered = file.book.to_recovered_state(at);
         let io = |source| JournalError::Io { path: dir.to_owned(), source };
-        // Record the nonce for opening the first session. This write also proves that the journal is writable.
+        // Record the nonce that the worker sends when it opens its first session. This write also proves that the journal is writable.
         let number = rand::random();
         file.append(vec![Record::Opening { number }]).map_err(io)?;
         let (tx, events) = mpsc::unbounded_channel();

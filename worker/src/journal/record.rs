@@ -32,7 +32,7 @@ pub(super) fn estimate_record_bytes(record: &Record) -> usize {
     }
 }
 
-/// The unit of writing: each appended block is followed by one sync.
+/// A block in a journal file. The journal appends one block at a time, and syncs the file after each block.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Block {
     /// The first block of a file.
@@ -118,8 +118,8 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
         offset: offset as u64,
         problem: problem.to_owned(),
     };
-    // Treat any error in the header or the `Carried` blocks as damage. They cannot be partly written, because they were synced before the
-    // file was renamed into place.
+    // Treat any error in the header or the `Carried` blocks as damage. These blocks cannot be partly written, because they were synced
+    // before the file was renamed into place.
     let (head, mut at) = match Block::decode(bytes) {
         Ok((Block::Head(head), size)) => (head, size),
         Ok(_) => return Err(damaged(0, "the first block is not the head of a file")),
@@ -160,8 +160,8 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
     Ok(Contents { head, carried, records: all, position, end: at as u64 })
 }
 
-/// Whether the undecodable bytes in `rest` could be a partly written last block. This is the case if they are no longer than one block, and
-/// contain no valid block.
+/// Whether the undecodable bytes in `rest` could be a partly written last block. Returns true if `rest` is at most one block long and
+/// contains no valid block.
 fn is_torn(rest: &[u8]) -> bool {
     if rest.len() > HEADER_BYTES + BLOCK_BYTES_MAX {
         return false;

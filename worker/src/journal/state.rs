@@ -12,13 +12,14 @@ const COMPLETED_TOKENS_MAX: usize = 4096;
 /// The attempts that a journal knows. An attempt is *recorded* once the leader has committed its end.
 #[derive(Debug, Default)]
 pub struct JournalState {
-    /// Attempts whose end the leader has not committed yet, each with its latest journal record.
+    /// The latest journal record of each open attempt. An attempt is open until the leader has committed its end.
     pub open: BTreeMap<AttemptToken, Record>,
     /// Attempts whose end the leader has committed.
     pub settled: BTreeSet<AttemptToken>,
     /// The highest token that was dropped from `settled`.
     pub forgotten: Option<AttemptToken>,
-    /// Nonces of the requests that open a session. The list holds the last nonce that a leader has accepted, and all later nonces.
+    /// Each request to open a session carries a nonce. This list holds the nonce of the last request that a leader accepted, and the nonces
+    /// of all later requests.
     pub openings: Vec<u64>,
 }
 
@@ -61,7 +62,7 @@ impl JournalState {
         }
     }
 
-    /// Returns the records that a rewritten file needs to restore this state.
+    /// Returns the records to keep when the journal file is rewritten. Applying them restores this state.
     pub(super) fn records_to_carry_over(&self) -> impl Iterator<Item = Record> + '_ {
         let settled = self.settled.iter().map(|token| Record::Recorded { token: *token });
         let openings = self.openings.iter().map(|number| Record::Opening { number: *number });

@@ -30,7 +30,7 @@ pub(super) struct Queue {
     wake: Condvar,
 }
 
-/// The handle through which commands reach the journal's file.
+/// A handle for sending commands to the code that writes the journal file.
 pub(super) enum Writer {
     Thread {
         queue: Arc<Queue>,
@@ -40,7 +40,7 @@ pub(super) enum Writer {
     Inline(Mutex<Option<Box<FileWriter>>>),
 }
 
-/// Executes commands on the file until the first error.
+/// Executes commands on the journal file. Stops writing after the first error.
 pub(super) struct FileWriter {
     file: Option<JournalFile>,
     events: UnboundedSender<Event>,

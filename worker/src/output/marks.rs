@@ -88,8 +88,8 @@ pub(super) fn count_line_ends(bytes: &[u8]) -> u64 {
     memchr::memchr_iter(b'\n', bytes).count() as u64
 }
 
-/// Returns the line number at offset `from`, and the timestamps for the bytes from `from` to `to`. The file `output` holds the attempt's
-/// output from offset `start` on.
+/// Returns the first line number and the timestamps for the byte range `from..to` of an attempt's output. The file `output` holds the part
+/// that begins at offset `start`.
 ///
 /// # Errors
 /// Fails if the marks are missing or damaged.

@@ -37,7 +37,7 @@ pub struct OutputLimits {
     pub attempt_bytes_max: u64,
     /// Maximum total size of the output of ended attempts, in bytes.
     pub total_bytes_max: u64,
-    /// Maximum number of ended attempts whose output is kept. It bounds the index and the size of folders.
+    /// Maximum number of ended attempts whose output is kept. This limits the size of the output index and of the output folders.
     pub attempts_max: usize,
     /// Age at which output is deleted.
     pub age_max: Duration,

@@ -89,8 +89,7 @@ pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    // Keep the attempt's first output file until the rest is deleted, because after a restart the worker needs that file to find the other
-    // files.
+    // Delete the attempt's first output file last, because a restarted worker needs that file to find the other files.
     absent_is_fine(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
     absent_is_fine(std::fs::remove_dir_all(id.marks_dir(root)))?;
     absent_is_fine(std::fs::remove_file(id.head_path(root)))?;

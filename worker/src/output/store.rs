@@ -43,8 +43,8 @@ pub struct OutputStore {
 struct State {
     live: BTreeMap<OutputId, watch::Receiver<Progress>>,
     kept: Index,
-    /// Progress senders for attempts that keep running without this process. They are kept open, because readers would treat a closed
-    /// channel as the end of the attempt.
+    /// Keeps the progress channel of each detached attempt open, by holding its sender. A detached attempt keeps running without this
+    /// process. If its channel closed, readers would think that the attempt had ended.
     detached: Vec<watch::Sender<Progress>>,
 }
 

@@ -38,7 +38,7 @@ pub struct OutputWriter {
     failed: bool,
     /// Masks secrets in the output.
     mask: Option<SecretRedactor>,
-    /// Whether the attempt keeps running without this process, so that the next worker process will continue its output.
+    /// Whether the attempt keeps running without this process. If so, the next worker process will continue writing the attempt's output.
     is_detached: bool,
 }
 
@@ -79,7 +79,7 @@ impl OutputWriter {
         }
     }
 
-    /// Deletes the output that this attempt had before the worker's restart, because the caller writes all of it again.
+    /// Deletes the output that was stored for this attempt before the worker restarted. The caller then writes the whole output again.
     pub(crate) async fn delete_previous_output(&mut self) {
         self.is_replaying = true;
         let (store, id) = (self.store.clone(), self.id);
@@ -89,7 +89,8 @@ impl OutputWriter {
         }
     }
 
-    /// Marks the end of the output that is replayed after a worker restart. Later lines get timestamps again.
+    /// Call this when an attempt's earlier output has been copied again after a worker restart. The copied lines get no timestamps, but
+    /// lines written after this call do.
     pub(crate) fn end_replay(&mut self) {
         self.is_replaying = false;
     }
@@ -113,7 +114,8 @@ impl OutputWriter {
         self.is_detached = true;
     }
 
-    /// Makes the attempt's result carry the start of the output instead of the end. For an HTTP response, the start is more useful.
+    /// Selects the start of the output, instead of its end, as the excerpt that is reported with the attempt's result. For an HTTP
+    /// response, the start is more useful.
     pub fn keep_head_for_report(&mut self) {
         self.tail.start = true;
     }

@@ -32,8 +32,8 @@ impl SupervisorUpdate {
 }
 
 impl SupervisorManager {
-    /// Monitors a command that an earlier worker process started, until its supervisor ends. Copies the command's output from the
-    /// beginning, and forwards stop requests and lease renewals. Returns the outcome, and the end time measured since boot.
+    /// Monitors a command that an earlier worker process started, until the command's supervisor exits. Copies the command's output from
+    /// the beginning, and forwards stop requests and lease renewals. Returns the command's outcome and its end time, as time since boot.
     pub(crate) async fn adopt(
         &self,
         job: &Job,
@@ -51,8 +51,8 @@ impl SupervisorManager {
             let look = spawn_blocking(move || {
                 // A failed write is repeated at the next poll.
                 let is_written = mail == written || mail.write(&shared).is_ok();
-                // First check whether the supervisor still locks the file, and only then read the output. If the check finds that the
-                // supervisor has ended, the read is then sure to see the complete output.
+                // First check whether the supervisor still locks the file, and only then read the output. This order guarantees that the
+                // output is complete whenever the check says that the supervisor has ended.
                 (is_written, shared.is_supervised(), shared.read_output_chunk(offset))
             });
             let Ok((is_written, is_supervised, part)) = look.await else {
@@ -77,8 +77,8 @@ impl SupervisorManager {
                     offset = from + bytes.len() as u64;
                     Duration::ZERO
                 }
-                // Give up on a supervisor that is still there long after a kill request. Do this only as root, because an unprivileged
-                // supervisor may rightly be waiting for a process that it cannot kill.
+                // Give up on a supervisor that is still there long after a kill request. Give up only if the worker runs as root, because
+                // an unprivileged supervisor may simply be waiting for a process that it cannot kill.
                 _ if is_supervised && since_kill >= BLOCKED_TIMEOUT && geteuid().is_root() => {
                     self.kill_cgroup(self.run_cgroup(job)).await;
                     return (ProcessEnd::SupervisorBlocked.into(), None);

@@ -18,8 +18,8 @@ pub enum ProcessContainment {
     Cgroup2,
     /// Cgroups of version 1, with the freezer controller.
     Cgroup1,
-    /// Only the supervisor, without cgroups. This is the default, because cgroup operations take system-wide locks. With 200 simultaneous
-    /// starts, as in the backlog after a fault, runs were seen to wait half a minute for these locks.
+    /// The supervisor alone tracks a run's processes, without cgroups. This is the default, because cgroup operations take system-wide
+    /// locks. When 200 runs started at once, some waited half a minute for these locks. Such a burst of starts can happen after a fault.
     #[default]
     Subreaper,
 }
@@ -32,8 +32,8 @@ pub(super) struct Cgroups {
 }
 
 impl Cgroups {
-    /// Creates the worker's cgroup below this process's own cgroup. Its name is derived from the worker's folder, so a restarted worker
-    /// finds it again.
+    /// Creates the worker's cgroup below this process's own cgroup. The new cgroup's name is derived from the worker's folder, so a
+    /// restarted worker finds the same cgroup again.
     ///
     /// # Errors
     /// Fails if the requested kind of cgroup is not available.
@@ -71,7 +71,7 @@ impl Cgroups {
         &self.dir
     }
 
-    /// Returns a handle to a run's cgroup. The run's supervisor creates the cgroup itself.
+    /// Returns a handle to a run's cgroup, without creating the cgroup. The run's supervisor creates it.
     pub(super) fn run_cgroup(&self, name: &str) -> RunCgroup {
         RunCgroup::new(self.version, self.dir.join(name))
     }
@@ -104,7 +104,7 @@ fn folder_hash(dir: &Path) -> u64 {
     hash::stable_hash(dir.as_os_str().as_bytes())
 }
 
-/// Creates the cgroup. Checks that this process can write the control files that add a process to the cgroup and that kill its processes.
+/// Creates the cgroup, and checks that this process can write to the control files for adding and killing processes.
 fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
     let own = own_cgroup_dir(version, &read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?)?;
@@ -146,7 +146,7 @@ fn own_cgroup_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Re
 }
 
 /// Parses a line of `/proc/self/mountinfo`: `id parent device root mountpoint options … - type source options`. Returns the root and the
-/// mount point if the line mounts this cgroup version.
+/// mount point if the line describes a cgroup mount of the given `version`.
 fn parse_mount_line(version: CgroupVersion, line: &str) -> Option<(String, String)> {
     let (front, back) = line.split_once(" - ")?;
     let mut back = back.split(' ');

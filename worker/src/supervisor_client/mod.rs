@@ -1,8 +1,8 @@
 //! The worker's client for supervisor processes. A supervisor serves one run at a time: see [`sched_supervisor`].
 //!
 //! This module starts supervisors, reuses idle supervisors, and forwards lease renewals and stop requests. It uses a socket to talk to the
-//! supervisors that this process started. It reaches supervisors from before a restart through their attempt files. Supervisors enforce
-//! leases and time limits themselves, so these apply even while no worker is running.
+//! supervisors that this process started. It uses attempt files to reach the supervisors that were started before the worker restarted.
+//! Supervisors enforce leases and time limits themselves, so both stay in force even while no worker is running.
 
 mod adopted;
 mod cgroup;
@@ -88,8 +88,8 @@ struct Supervisor {
     pid: Option<Pid>,
 }
 
-/// Permission to start one process, held until that process has started. The number of permits is limited. Otherwise hundreds of
-/// simultaneous starts would slow each other down until all had missed their start deadline.
+/// Permission to start one process, held until that process has started. The number of permits is limited, because hundreds of simultaneous
+/// starts would slow each other down until all had missed their start deadline.
 #[derive(Debug)]
 pub(super) struct StartPermit {
     _permit: Option<OwnedSemaphorePermit>,
@@ -99,10 +99,10 @@ pub(super) struct StartPermit {
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum ShutdownStage {
     None,
-    /// The worker is waiting for the runs that cannot continue without it, such as HTTP requests. Meanwhile, it still renews the leases of
+    /// The worker waits for the runs that cannot continue without it, such as HTTP requests. Meanwhile, it still renews the leases of
     /// commands and containers.
     Announced,
-    /// At this time, the worker detaches from its commands and containers, and leaves them running.
+    /// The worker will detach from its commands and containers at the given time, and leave them running.
     At(Instant),
 }
 
@@ -183,8 +183,8 @@ impl SupervisorManager {
         self.0.departure.send_replace(ShutdownStage::Announced);
     }
 
-    /// If the worker is stopping, schedules the time at which it detaches from its commands and containers and leaves them running. Does
-    /// nothing while `waits_for_others` returns `true`, which means that other kinds of runs are still in progress.
+    /// If the worker is stopping, sets the time at which the worker will detach from its commands and containers, leaving them running.
+    /// Does nothing if `waits_for_others` reports that other kinds of runs are still in progress.
     pub(super) fn schedule_detach(&self, waits_for_others: impl FnOnce() -> bool) {
         let is_announced = *self.0.departure.borrow() == ShutdownStage::Announced;
         if is_announced && !waits_for_others() {
@@ -192,8 +192,8 @@ impl SupervisorManager {
         }
     }
 
-    /// Whether to leave the attempt running despite the stop request. This is the case if the request comes from a worker shutdown that
-    /// commands and containers can survive.
+    /// Whether to leave an attempt running although `stop` asks it to end. Returns `true` if the stop request comes from a worker shutdown,
+    /// and commands and containers are meant to survive that shutdown.
     pub(super) fn should_detach(&self, stop: &StopSignal) -> bool {
         stop.cause() == Some(StopCause::Leaving) && *self.0.departure.borrow() != ShutdownStage::None
     }
@@ -224,7 +224,7 @@ impl SupervisorManager {
         NextAction::Order(order_from_stop_signal(stop, told))
     }
 
-    /// Starts the supervisor of a container, with its locked attempt file.
+    /// Starts the supervisor of a container, and passes it the locked attempt file.
     pub(super) fn start_container_supervisor(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
         let mut command = Command::from(supervisor_program(&self.0.program, &self.0.dir));
         // The child handle can be dropped, because the tokio runtime reaps the process.
@@ -248,8 +248,8 @@ impl SupervisorManager {
         Some(cgroups.run_cgroup(&format_token(job.token)))
     }
 
-    /// Kills the processes in a run's cgroup, if the run's supervisor can no longer do so. The kill completes even if the caller drops this
-    /// future.
+    /// Kills the processes in a run's cgroup. This is used when the run's supervisor can no longer kill them. The kill completes even if
+    /// the caller drops this future.
     async fn kill_cgroup(&self, leaf: Option<RunCgroup>) {
         if let Some(leaf) = leaf {
             let _ = spawn_blocking(move || leaf.kill_all()).await;

@@ -1,4 +1,4 @@
-//! The worker's handle to a running process, through the socket of its supervisor.
+//! The worker's handle to a running process. The handle controls the process through a socket to the process's supervisor.
 
 use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_lost};
 use rustix::net::{SendFlags, send};
@@ -14,8 +14,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Limit of unparsed bytes from a supervisor. No valid message is this long.
 const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
-/// If a supervisor has not carried out a kill request within this time, the worker kills the processes itself, and repeats that at the same
-/// interval. This is needed because a process can block its supervisor by holding the kernel's lock on their shared pipe.
+/// How long the worker waits for a supervisor to carry out a kill request. The worker then kills the run's processes itself, and repeats
+/// the kill at this interval. This fallback is needed because a process can block its supervisor by holding the kernel's lock on their
+/// shared pipe.
 const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the worker waits for a supervisor's report after a kill request. The timeout is needed because a process outside the run can
 /// block the supervisor for ever. A supervisor that is not blocked reports sooner.
@@ -74,14 +75,15 @@ pub(crate) struct SupervisedProcess {
     /// The start permit, held until the process has started or failed to start.
     permit: Option<StartPermit>,
     main: Option<Pid>,
-    /// Messages for the supervisor that are held back until the process has started. Until then, the socket carries only the process
-    /// description. So if the supervisor dies and leaves bytes unread, it cannot have started the process.
+    /// Messages for the supervisor. The worker holds them back until the process has started, and sends only the process description before
+    /// that. So if the supervisor dies with unread bytes in its socket, the worker knows that the description was not fully read and the
+    /// process never started.
     orders: String,
     end: Option<ProcessEnd>,
     why: Option<StopReason>,
     usage: Option<ResourceUsage>,
-    /// Set after the supervisor was asked to kill the processes. Holds the time at which the worker will kill them itself, and the stop
-    /// reason.
+    /// The time at which the worker itself will kill the run's processes, and the stop reason. It is set once the worker has asked the
+    /// supervisor to kill the processes.
     direct_kill: Option<(Instant, StopReason)>,
     /// Number of times that the worker itself has sent a kill signal that reached all of the run's processes.
     direct_kills: u32,
@@ -124,8 +126,8 @@ impl SupervisedProcess {
         }
     }
 
-    /// Waits until the process has started, so that the worker can leave it to the supervisor. Returns `false` if the process has already
-    /// ended.
+    /// Waits until the process has started. From then on, the supervisor can look after the process without the worker. Returns `false` if
+    /// the process has already ended.
     pub(crate) async fn detach(&mut self) -> bool {
         while self.end.is_none() && !self.closed && self.main.is_none() {
             self.handle_next_event().await;
@@ -190,7 +192,7 @@ impl SupervisedProcess {
     /// Sends a line to the supervisor. If the process has not started yet, queues the line, because the supervisor reads no messages before
     /// the start.
     fn send(&mut self, what: &str) {
-        // Send nothing once the supervisor is done with this run, because it may already serve another run.
+        // Send nothing after this run is over, because the supervisor may already be serving another run.
         if self.closed {
             return;
         }
@@ -201,11 +203,11 @@ impl SupervisedProcess {
         }
     }
 
-    /// Sends the queued messages to the supervisor. Ignores errors: a supervisor that does not read them has either exited, or will kill
-    /// the process on its own.
+    /// Sends the queued messages to the supervisor. Errors are ignored, because a supervisor that does not read its messages has either
+    /// exited or will kill the run's process on its own.
     fn send_orders(&mut self) {
-        // Use the system call directly. Tokio's `try_write` writes nothing until the runtime has polled the socket, which may not have
-        // happened right after the start.
+        // Use the system call directly. Tokio's `try_write` writes nothing until the runtime has polled the socket, and a new socket may
+        // not have been polled yet.
         let _ = send(&*self.supervisor.socket, self.orders.as_bytes(), SendFlags::NOSIGNAL);
         self.orders.clear();
     }
@@ -222,8 +224,9 @@ impl SupervisedProcess {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {}
             Err(e) => {
                 self.closed = true;
-                // A connection reset means that the supervisor exited with unread bytes. Before the start, these bytes can only be the
-                // process description, so the supervisor cannot have started anything.
+                // A connection reset means that the supervisor exited without reading everything that the worker sent. Until the process
+                // starts, the worker sends only the process description. So the supervisor has not read the whole description, and cannot
+                // have started the process.
                 if e.kind() == ErrorKind::ConnectionReset && self.main.is_none() && self.end.is_none() {
                     self.end = Some(ProcessEnd::NotStarted(e));
                 }

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 /// allocates this range, and it is also available in containers with a user namespace.
 pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
 /// More user ids for namespaces, used when `RESERVED_IDS` is exhausted. systemd's documentation lists this range as unused too. An id is
-/// never reused, because files that it owns may remain anywhere.
+/// never reused, because files owned by that id may still exist anywhere on the machine.
 pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;
 /// Maximum length of a namespace name that is used directly as a folder name. Longer names are hashed.
 const PLAIN_NAME_BYTES_MAX: usize = 100;
@@ -31,8 +31,8 @@ const STACKED_MOUNTS_MAX: usize = 1000;
 pub(crate) struct WorkFolders {
     /// Folder of the default namespace.
     default: PathBuf,
-    /// Parent of the work folders of all other namespaces. It lies outside `default`, because the owner of `default` could otherwise move
-    /// the other namespaces' folders.
+    /// The folder that contains the work folders of all other namespaces. It is not inside the default namespace's folder, because the user
+    /// who owns that folder could then move the other namespaces' folders.
     others: PathBuf,
     /// Lock that is held while a user id is chosen for a namespace.
     reserving: Mutex<()>,

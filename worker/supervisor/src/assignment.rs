@@ -1,4 +1,4 @@
-//! Strings of the form `name=value`, in which a supervisor gets its settings and the environment of a process.
+//! Strings of the form `name=value`. A supervisor receives its settings and a process's environment variables in this form.
 //!
 //! A value is an `OsStr`, because paths and variables need not be UTF-8. Nothing is escaped: the first `=` ends the name.
 

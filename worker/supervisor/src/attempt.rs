@@ -34,8 +34,8 @@ const OUTPUT_OFFSET: u64 = 16 * 1024 * 1024;
 const OUTPUT_HEAD_BYTES: u64 = 8 * 1024 * 1024;
 /// Largest single write or read of output.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
-/// Size of the ring buffer for the end of the output. It equals the amount that the worker's output store keeps, plus one chunk that may be
-/// in the middle of being overwritten.
+/// Size of the ring buffer that holds the last part of the output. The buffer keeps as much as the worker's output store does, plus one
+/// spare chunk. The spare chunk is needed because the oldest chunk may be partly overwritten.
 const OUTPUT_RING_BUFFER_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
 /// Maximum number of tries to read a header field while concurrent writes make it inconsistent. If all tries fail, the field counts as
 /// absent.
@@ -136,8 +136,8 @@ impl AttemptFile {
         self.0.sync_data()
     }
 
-    /// Whether a supervisor holds the file's lock through a separately opened handle. Returns `true` on an error, because the attempt may
-    /// still be running.
+    /// Whether a supervisor holds the lock on this file. A lock that is held through this same file handle is not detected. Returns `true`
+    /// on an error, because the attempt may still be running.
     pub fn is_supervised(&self) -> bool {
         match self.0.try_lock() {
             Ok(()) => self.0.unlock().is_err(),

@@ -1,6 +1,6 @@
 //! The cgroup of a run: version 2 with `cgroup.kill`, or version 1 with the freezer.
 //!
-//! A cgroup lets the kernel kill all processes of a run, however fast they fork. It is optional, and sets no resource limits.
+//! A cgroup lets the kernel kill all processes of a run, however fast they fork. The cgroup is optional, and sets no resource limits.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
@@ -27,7 +27,8 @@ pub enum CgroupVersion {
 }
 
 impl CgroupVersion {
-    /// Returns the version's name, which is used in settings and to describe a process to its supervisor.
+    /// Returns the name of this cgroup version. The name appears in settings, and in the process description that the worker sends to a
+    /// supervisor.
     pub fn name(self) -> &'static str {
         match self {
             CgroupVersion::V1 => "cgroup1",
@@ -49,7 +50,7 @@ impl CgroupVersion {
         }
     }
 
-    /// Returns the file that is required to kill the cgroup's processes.
+    /// Returns the name of the control file that is used to kill a cgroup's processes.
     pub fn kill_file(self) -> &'static str {
         match self {
             CgroupVersion::V1 => "freezer.state",
@@ -83,8 +84,8 @@ impl RunCgroup {
 
     /// Creates the cgroup, and opens the control file for joining it. A process joins the cgroup by writing `0` to that file.
     pub fn create(&self) -> io::Result<File> {
-        // This also creates the parent cgroup, which belongs to the worker. An earlier worker on the same data folder may just have removed
-        // it.
+        // Also create the parent cgroup, which belongs to the worker. The parent can be missing, because an earlier worker on the same data
+        // folder may just have removed it.
         fs::create_dir_all(&self.dir)?;
         File::options().write(true).open(self.dir.join(self.version.join_file()))
     }

@@ -1,8 +1,8 @@
 //! The supervisor of a container: it ends the container when the worker's lease or the time limit expires.
 //!
-//! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. So the supervisor keeps running
-//! too. It reads lease renewals from the [`AttemptFile`], where a restarted worker can also write them. Before the supervisor stops the
-//! container, it records the reason in that file.
+//! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. The supervisor therefore
+//! outlives the worker too. The supervisor reads lease renewals from the [`AttemptFile`], so a restarted worker can renew the lease by
+//! writing to that file. Before the supervisor stops the container, it records the reason in that file.
 
 use crate::assignment::{assignment, split_assignment};
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
@@ -139,7 +139,8 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
         match fetch_container_state(&spec.engine, &path) {
             Ok(State::Over) => return,
             Ok(State::Running) => {
-                // Store the reason first, so that the worker does not mistake the exit code for the container's own result.
+                // Store the reason before stopping the container. Otherwise the worker could see the exit code and think that the container
+                // had exited by itself.
                 let _ = file.set_stop_reason(why);
                 let stop = format!("{path}/stop?t={}", left.as_secs());
                 // Errors are ignored: the next poll shows whether the container has stopped.
@@ -150,7 +151,8 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
             Ok(State::Created) => {
                 drop(call_engine(&spec.engine, "DELETE", &format!("{path}?force=1"), RESPONSE_TIMEOUT))
             }
-            // Give up, because the engine does not respond and the deleted attempt file shows that the worker is gone too.
+            // Give up, because the container engine does not respond and the worker is gone too. The deletion of the attempt file shows
+            // that the worker is gone.
             Err(_) if file.is_deleted() => return,
             Err(_) => {}
         }

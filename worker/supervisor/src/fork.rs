@@ -36,8 +36,9 @@ pub(crate) fn fork() -> io::Result<bool> {
     }
 }
 
-/// Blocks SIGCHLD and the signals that normally stop a daemon. Stop signals also reach supervisors if they are sent to a whole systemd
-/// service or by process name. A supervisor must survive them, because its death would kill its command without warning.
+/// Blocks SIGCHLD and the signals that normally stop a daemon. A supervisor receives such a signal when someone signals the whole systemd
+/// service, or all processes with a given name. The supervisor must survive the signal, because its death would kill its command without
+/// warning.
 pub(crate) fn block_signals() -> io::Result<()> {
     set_blocked_signals(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
 }
@@ -75,7 +76,7 @@ fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns a signalfd that is readable while SIGCHLD is pending. In a forked process, it reports the children of that process.
+/// Returns a signalfd that is readable while SIGCHLD is pending. A forked process can use the inherited signalfd to watch its own children.
 pub(crate) fn watch_children() -> io::Result<OwnedFd> {
     let signal = signal_set(&[libc::SIGCHLD]);
     // SAFETY: `signalfd` only reads the signal set.
@@ -129,8 +130,8 @@ pub(crate) fn close_inherited_files() {
 /// Redirects this process's standard input to `/dev/null`, so that forked processes do not inherit the original input.
 pub(crate) fn redirect_stdin_to_null() -> io::Result<()> {
     let nothing = File::open("/dev/null")?;
-    // SAFETY: the standard library ensures that standard input is open before `main`. No other value owns it, and `ManuallyDrop` keeps this
-    // `OwnedFd` from closing it. `dup2` replaces it atomically.
+    // SAFETY: the standard library ensures that standard input is open before `main`. No other value owns descriptor 0, and `ManuallyDrop`
+    // keeps this `OwnedFd` from closing it. `dup2` replaces the descriptor atomically.
     let mut input = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(0) });
     Ok(rustix::io::dup2(&nothing, &mut input)?)
 }

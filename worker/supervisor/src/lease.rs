@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// Upper limit for each of two margins: the time from SIGTERM to SIGKILL, and the time from SIGKILL to the end of the lease.
+/// Upper limit for the time from SIGTERM to SIGKILL. The same limit applies to the time from SIGKILL to the end of the lease.
 const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// A lease, counted from the time when the worker sent the last acknowledged heartbeat.

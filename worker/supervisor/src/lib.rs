@@ -66,8 +66,7 @@ pub use tree::kill_processes_of;
 /// Interval for polling an attempt file. After a worker restart, both the supervisor and the new worker poll the file, because they have no
 /// socket between them.
 pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
-/// The first command-line argument of a fork server or a container's supervisor. If the daemon's executable is started with this argument,
-/// it runs in one of these roles.
+/// If this is the first command-line argument, the daemon's executable runs as a fork server or as a container's supervisor.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
 /// File name of the supervisor program. The number is the protocol version, so that the daemon never starts an incompatible supervisor.
 pub const PROGRAM: &str = "sched-supervise-7";

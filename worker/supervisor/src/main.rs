@@ -1,4 +1,4 @@
-//! The supervisor program, started only by the daemon.
+//! The supervisor program, started only by the daemon. It is a separate program, because a small process forks faster.
 #![forbid(unsafe_code)]
 
 use sched_supervisor::SUPERVISOR_ARG;

@@ -8,14 +8,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Minimum length of a secret that is masked. A shorter value can occur in ordinary output by chance, and masking it there would give it
-/// away.
+/// Secrets shorter than this are not masked. A short secret can occur in ordinary output by chance, and a reader could then guess the
+/// secret from the text around the mask.
 const SECRET_BYTES_MIN: usize = 8;
 /// If a line ends with at least this many Base64 or hexadecimal digits, an encoded secret may continue on the next line. The end of the
 /// line may then be held back until the next line arrives. The minimum keeps ordinary words from being held back.
 const WRAPPED_LINE_DIGITS_MIN: usize = 16;
-/// Maximum amount of white space (a line break and indentation) that is skipped within an encoded secret. It limits how much text is held
-/// back.
+/// Maximum amount of white space (a line break and indentation) that is skipped within an encoded secret. This limit bounds how much output
+/// the redactor holds back while it waits for the rest of a possible secret.
 const GAP_BYTES_MAX: usize = 64;
 /// The text that replaces a secret.
 const PLACEHOLDER: &[u8] = b"***";
@@ -71,7 +71,8 @@ impl SecretRedactor {
         String::from_utf8_lossy(&shown).into_owned()
     }
 
-    /// Masks the secrets in `bytes`, which are separate from the stream of chunks. The state of that stream does not change.
+    /// Masks the secrets in `bytes` as an independent input. The call does not affect the stream of chunks that this redactor is
+    /// processing.
     pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
         let restart = |scanner: &Scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone());
         let mut fresh = Self { scanners: self.scanners.iter().map(restart).collect(), ..Self::default() };
@@ -112,9 +113,10 @@ enum Spelling {
 struct Scanner {
     spelling: Spelling,
     patterns: Arc<Patterns>,
-    /// Current node of the trie: the longest prefix of a pattern that the decoded text ends with.
+    /// Current node of the trie. It represents the longest match between the end of the decoded text and the start of a pattern.
     node: u32,
-    /// The range of the input that was most recently marked as secret. It avoids marking the same bytes repeatedly when matches overlap.
+    /// The range of the input that was most recently marked as secret. The scanner remembers this range to avoid marking the same bytes
+    /// repeatedly when matches overlap.
     marked: Range<usize>,
     /// Number of input bytes that have been decoded so far.
     position: usize,
@@ -273,14 +275,15 @@ struct Patterns(Vec<Node>);
 /// A node of the trie: a prefix of one or more patterns.
 #[derive(Default)]
 struct Node {
-    /// The last byte of this node's prefix. `depth` is the prefix's length.
+    /// `byte` is the last byte of the prefix that this trie node represents, and `depth` is the length of that prefix.
     byte: u8,
     depth: u32,
     first_child: u32,
     next_sibling: u32,
-    /// The failure link. It points to the node for the longest proper suffix of this node's text that is also in the trie.
+    /// The failure link. To find its target, drop bytes from the front of this node's text until the rest is also in the trie. For example,
+    /// the node for `abc` links to the node for `bc`, if that exists.
     shorter: u32,
-    /// Length of the longest pattern with which this node's bytes end, or 0 if they end with no pattern.
+    /// Length of the longest pattern that is a suffix of this trie node's text, or 0 if there is no such pattern.
     found: u32,
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Output<'a> {
     mask: Option<SecretRedactor>,
     /// The pipe from the run's processes. It is `None` once they have all closed it.
     source: Option<PipeReader>,
-    /// The pipe to the worker. It is `None` once the worker has closed it.
+    /// The pipe to the worker, or `None` once the worker has closed its end.
     worker: Option<OwnedFd>,
     /// Bytes that the worker has not taken yet.
     pending: Vec<u8>,
@@ -37,8 +37,8 @@ impl<'a> Output<'a> {
     /// Creates the output copier. Also returns the pipe end to which the run's process writes.
     pub(crate) fn new(file: &'a AttemptFile, worker: OwnedFd, secrets: &[Vec<u8>]) -> io::Result<(Self, PipeWriter)> {
         let (source, sink) = io::pipe()?;
-        // Make the pipe non-blocking. A run's process could open it for reading too, and take the bytes after `poll` has reported them. A
-        // blocking read would then hang.
+        // Make the pipe non-blocking. A run's process could also open the pipe for reading, and empty it just after `poll` has reported
+        // data. A blocking read in the supervisor would then hang.
         ioctl_fionbio(&source, true)?;
         ioctl_fionbio(&worker, true)?;
         let output = Self {

@@ -24,11 +24,11 @@ pub const ACCOUNT_REFUSED_ERRNO: Errno = Errno::KEYEXPIRED;
 /// The `errno` for a command that could not start because the PAM library or a PAM module failed or timed out.
 pub const SESSION_FAILED_ERRNO: Errno = Errno::KEYREJECTED;
 
-/// Timeout for the PAM modules, in seconds. They may have to query a directory service, and other commands may be waiting to start
-/// meanwhile.
+/// Timeout for the PAM modules, in seconds. The modules need enough time to query a directory service, but other commands may be waiting to
+/// start meanwhile.
 const TIMEOUT_S: u32 = 20;
-/// The resource limits that the supervisor restores for itself after PAM has applied the user's limits. Low values for these could kill or
-/// block the supervisor.
+/// The resource limits that the supervisor restores for itself after PAM has applied the user's limits. If these limits stayed low, they
+/// could kill or block the supervisor.
 const RESTORED_LIMITS: [Resource; 6] =
     [Resource::As, Resource::Cpu, Resource::Data, Resource::Fsize, Resource::Nofile, Resource::Stack];
 
@@ -71,8 +71,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Checks the account, and opens a session for this process, which must have only one thread. If that takes too long, the process
-    /// reports the failure to the worker and exits.
+    /// Checks the user's account, and opens a PAM session for this process. The process must have only one thread. If PAM takes too long,
+    /// the process reports the failure to the worker and exits.
     pub(crate) fn open(login: &Login, worker: &UnixStream) -> io::Result<Self> {
         let (service, user) = (CString::new(&*login.service)?, CString::new(&*login.user)?);
         let _timeout = Timeout::start(worker.as_raw_fd());
@@ -140,10 +140,10 @@ impl Session {
         (status == PAM_SUCCESS).then_some(()).ok_or(SESSION_FAILED_ERRNO)
     }
 
-    /// Looks up a function in the PAM library.
+    /// Looks up the function `name` in the PAM library.
     ///
     /// # Safety
-    /// `F` must be the type of a pointer to this function.
+    /// `F` must be a function pointer type that matches the signature of that PAM function.
     unsafe fn function<F>(&self, name: &CStr) -> Result<F, Errno> {
         // SAFETY: the library is loaded and the name ends with a zero byte.
         let address = (!self.library.is_null()).then(|| unsafe { libc::dlsym(self.library, name.as_ptr()) });

@@ -40,14 +40,14 @@ pub struct Credentials {
 pub struct Limits {
     /// Processor time in seconds, after which the process is ended.
     pub cpu_s: Option<u64>,
-    /// Address space in bytes; beyond it, allocations fail.
+    /// Maximum size of the address space, in bytes. Allocations that would exceed this size fail.
     pub memory_bytes: Option<u64>,
     /// Maximum number of open files.
     pub files: Option<u32>,
 }
 
-/// Settings that are applied to a new process before its program starts. Its children inherit the resource limits, but usage is counted
-/// separately for each process.
+/// Settings that are applied to a new process before its program starts. The process's children inherit the resource limits, but usage is
+/// counted separately for each process.
 pub struct PreExec {
     /// Candidates for the working directory. The process starts in the last candidate that it may enter.
     dirs: Vec<CString>,
@@ -101,7 +101,8 @@ impl PreExec {
 
     /// Applies the settings to this process, which must call `exec` next. This function allocates nothing and takes no lock.
     pub(crate) fn apply(&self) -> io::Result<()> {
-        // A new session has no terminal, so programs that ask for a password there fail at once instead of waiting.
+        // Start a new session, which has no terminal. A program that prompts for a password on the terminal then fails at once instead of
+        // waiting.
         setsid()?;
         if let Some(mask) = self.umask {
             umask(mask);
@@ -118,10 +119,11 @@ impl PreExec {
             leave_session_keyring();
             set_thread_groups(groups)?;
             set_thread_gid(*gid)?;
-            // Keep root as the saved user id until `exec` replaces it. This prevents the user from tracing this process, whatever
-            // `fs.suid_dumpable` says. That matters because the process may share the supervisor's memory until `exec`.
+            // Keep root as the saved user id until `exec` replaces that id. The command's user then cannot trace this process, regardless
+            // of `fs.suid_dumpable`. Tracing must be prevented, because this process may share the supervisor's memory until `exec`.
             set_thread_res_uid(*uid, *uid, None)?;
-            // Clear the ambient capabilities explicitly. The kernel clears them automatically only if the saved user id changes too.
+            // Clear the ambient capabilities explicitly. The kernel would clear them only if the saved user id had changed, but that id is
+            // still root.
             clear_ambient_capability_set()?;
             // Drop the permitted capabilities too. Otherwise a program would get its file capabilities even under `NoNewPrivileges`.
             let mut sets = capabilities(None)?;
@@ -134,7 +136,7 @@ impl PreExec {
         fork::unblock_signals()?;
         // Enter the working directory after switching user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
-        // Set the parent-death signal after the change of user, which would reset it.
+        // Set the parent-death signal only now, because switching user resets it.
         if let Some(parent) = self.parent {
             set_parent_process_death_signal(Some(Signal::KILL))?;
             // Check that the parent did not die before the parent-death signal was set.
@@ -148,7 +150,8 @@ impl PreExec {
 
 /// Gives this process a session keyring of its own. Otherwise all commands would share the keyring of the worker's service.
 fn leave_session_keyring() {
-    // SAFETY: the keyring name is a null pointer, so the call reads no memory. It just fails where keyrings are disabled, as in containers.
+    // SAFETY: the keyring name is a null pointer, so the call reads no memory. If keyrings are disabled, for example in a container, the
+    // call fails harmlessly.
     unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
 }
 

@@ -33,7 +33,7 @@ impl ProcessStat {
             pid: pid.parse().ok()?,
             parent,
             ended: state == "Z" || state == "X",
-            // Field 22 of the line. Four fields are already consumed.
+            // The start time is field 22 of the line. The code above has already consumed four fields.
             started: fields.nth(17).and_then(|field| field.parse().ok()).unwrap_or(0),
         })
     }
@@ -46,7 +46,8 @@ impl ProcessStat {
         if name.is_empty() { "?".to_owned() } else { name }
     }
 
-    /// Sends a signal to this process, but not to another process that has reused its id. A process that has ended is not an error.
+    /// Sends a signal to the process that `self` describes. If that process has ended, this method does nothing and succeeds, even if
+    /// another process now has the same id.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         let Some(pid) = Pid::from_raw(self.pid).filter(|pid| !pid.is_init()) else {
             return Ok(());
@@ -67,8 +68,8 @@ impl ProcessStat {
     }
 }
 
-/// Returns the processes listed in `proc`, highest id first, because young processes change the most. Each process's status is read only
-/// when the iterator reaches it.
+/// Returns the processes listed in the folder `proc`. The highest ids come first, because they usually belong to the newest processes,
+/// which are the most likely to change. Each process's status is read only when the iterator reaches it.
 pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = ProcessStat> + '_> {
     let mut pids: Vec<i32> = Vec::new();
     for entry in fs::read_dir(proc)? {

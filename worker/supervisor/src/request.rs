@@ -1,13 +1,13 @@
-//! Start requests from the worker to a supervisor. A request is one byte that carries the file descriptors for the new process, followed by
-//! the process's [description](crate::ProcessSpec).
+//! The request that the worker sends to make a supervisor start a process. A request is one byte that carries the file descriptors for the
+//! new process, followed by the process's [description](crate::ProcessSpec).
 //!
 //! Other messages, such as stop commands, are text, but the first byte of a request is 0 or 1. So a supervisor can recognize and skip
 //! messages that arrived too late for its previous run.
 //!
-//! **Lost requests.** A supervisor reads the whole description before it does anything. If the supervisor exits earlier, or the fork server
-//! dies before forking it, unread bytes remain in the socket. The worker then gets a connection *reset*, and sends the request to a new
-//! supervisor. If the socket closes in any other way, the process may have started. The worker writes nothing after the description until
-//! the start is confirmed, so that a reset always means an unread description.
+//! **Lost requests.** A supervisor reads the whole description before it does anything. If the supervisor exits before it has read
+//! everything, or the fork server dies before forking the supervisor, unread bytes remain in the socket. The worker then gets a connection
+//! *reset*, and sends the request to a new supervisor. If the socket closes in any other way, the process may have started. The worker
+//! writes nothing after the description until the start is confirmed, so that a reset always means an unread description.
 
 use rustix::io::retry_on_intr;
 use rustix::net::{

@@ -1,5 +1,5 @@
-//! The file to which a command writes its result. The supervisor masks secrets in it, because a worker that adopts the command after a
-//! restart no longer knows the secrets.
+//! The file to which a command writes its result. The supervisor masks the secrets in this file. Masking cannot be left to the worker,
+//! because a restarted worker that adopts the command no longer knows the secrets.
 
 use crate::{ProcessSpec, SecretRedactor};
 use rustix::fs::{Mode, OFlags};
@@ -17,8 +17,8 @@ const MASKED_BYTES_MAX: usize = 64 * 1024;
 /// Opens a result file, and reads at most `bytes_max + 1` bytes.
 ///
 /// # Errors
-/// Fails if the file cannot be opened, or is not a regular file. The command could have replaced it with a link to another user's file, or
-/// with a pipe that would block.
+/// Fails if the file cannot be opened, or is not a regular file. The file type is checked because the run's command could have replaced the
+/// file with a link to another user's file, or with a pipe that would block.
 pub fn read_result(path: &Path, is_writable: bool, bytes_max: usize) -> io::Result<(File, Vec<u8>)> {
     let access = if is_writable { OFlags::RDWR } else { OFlags::RDONLY };
     let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;

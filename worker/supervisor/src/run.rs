@@ -31,12 +31,13 @@ use std::time::Duration;
 
 /// How long other processes may still write output after the run's main process has ended.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended, so deadlines may pass unnoticed.
+/// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended, so a deadline could pass unnoticed during
+/// a long sleep.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// Initial and maximum delay between rounds of SIGKILL. The delay doubles after each round.
 const KILL_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
-/// How long to wait for killed processes to disappear. A debugger or a broken mount can keep them in existence for ever. Giving up is safe,
-/// because they will never run code again.
+/// How long to wait for killed processes to disappear. The wait is limited, because a debugger or a broken mount can prevent a process from
+/// ever disappearing. Giving up is safe, because a killed process never runs code again.
 const KILLED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of bytes to read from the worker's socket at once. This is enough to reach the newest lease renewal, even if many
 /// messages have piled up during a stall.
@@ -131,8 +132,8 @@ fn start(
         // Do not start, because the start deadline has passed. This happens if the worker was suspended after it decided to start the run.
         return Err(Errno::TIME.into());
     }
-    // Start nothing if the worker has died. A restarted worker may have read the attempt file before the attempt's record was written to
-    // it, and may already have reported the attempt as lost.
+    // Do not start the process if the worker has died. A restarted worker may already have read the attempt file, found no record there
+    // yet, and reported the attempt as lost.
     if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
         return Err(Errno::PIPE.into());
     }
@@ -145,7 +146,8 @@ fn start(
         None => None,
     };
     if let Some(user) = &spec.user {
-        // Make the user the owner of the output pipe. Opening `/dev/stdout` reopens the pipe, and only its owner may do that.
+        // Make the command's user the owner of the output pipe. A command that opens `/dev/stdout` reopens the pipe, and only the pipe's
+        // owner may do that.
         let _ = fchown(&output, Some(user.uid), None);
     }
     let birth = PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), mask, spec.limits)?;
@@ -198,7 +200,8 @@ struct TreeMonitor<'a> {
     ends: BorrowedFd<'a>,
     /// The run's main process.
     main: Pid,
-    /// Whether the run has a PAM session. A session changes the supervisor's own process, so the supervisor cannot be reused.
+    /// Whether the run has a PAM session. If so, the supervisor cannot be reused for another run, because opening a session changes the
+    /// supervisor's own process.
     has_session: bool,
     deadlines: Deadlines,
     /// Received bytes that do not form a complete line yet.
@@ -297,7 +300,8 @@ impl TreeMonitor<'_> {
         let noted = self.why.map_or(Ok(()), |why| self.file.set_stop_reason(why));
         let _ = noted.and_then(|()| self.file.set_process_end(ProcessEnd::Exited(status), at));
         if self.is_orphan {
-            // Sync the file, because with the worker gone it holds the only copy of the result, and the machine may be shutting down.
+            // The worker is gone, so the attempt file holds the only copy of the result. Sync the file, because the machine may be shutting
+            // down.
             let _ = self.file.sync();
         }
         self.output.close();
@@ -397,7 +401,8 @@ impl TreeMonitor<'_> {
         };
         let is_first = self.kill_at.is_none();
         if is_first {
-            // Reap first, so that a main process that has already exited keeps its own result and gets no stop reason.
+            // Reap exited processes first. If the main process has already exited, it then keeps its own result and is not reported as
+            // stopped.
             self.reap_children();
             self.why = self.why.or(self.ended.is_none().then_some(why));
             self.kill_at = Some(clock::time_since_boot() + self.spec.grace);

@@ -40,8 +40,9 @@ impl ForkServer {
     }
 
     /// Asks the server to fork a supervisor, and sends that supervisor its first request with [`send_request()`]. Returns the supervisor's
-    /// non-blocking socket, and how many bytes of the description were sent. The caller must write the rest. `prepare` converts the socket
-    /// before the fork is requested, so that no step can fail once the supervisor exists.
+    /// non-blocking socket, and how many bytes of `description` were sent. The caller must write the rest. `prepare` converts the socket to
+    /// the type that the caller needs, such as a tokio socket. It runs before the fork is requested, so that nothing can fail after the
+    /// supervisor has been created.
     ///
     /// # Errors
     /// Fails with [`BrokenPipe`](io::ErrorKind::BrokenPipe) if the server has died, and with [`WouldBlock`](io::ErrorKind::WouldBlock) if

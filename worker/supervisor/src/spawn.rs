@@ -20,10 +20,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 use std::{io, ptr};
 
-/// Base stack size for the new process. A path of maximum length takes 4 KiB of it. Extra space is added for the argument list, which
-/// `execvp` copies when it runs a script.
+/// Base stack size for the new process. It includes 4 KiB for the longest possible file path. The size of the argument list is added to
+/// this base, because `execvp` copies that list when it runs a script.
 const STACK_BYTES: usize = 64 * 1024;
-/// Timeout from creating a process until its program starts. It is long because a home folder may have to be mounted first.
+/// How long a new process may take to start its program. The timeout is long, because a home folder may have to be mounted first.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 unsafe extern "C" {
@@ -111,11 +111,11 @@ extern "C" fn begin(start: *mut c_void) -> c_int {
 }
 
 /// Sets a timer that kills this process after `timeout`. A successful `execve` deletes the timer. The timer is needed because the
-/// supervisor is suspended until `execve` succeeds, and so cannot enforce deadlines. Meanwhile, the task's user could stop this process or
-/// stall its file access.
+/// supervisor is suspended until `execve` succeeds, and so cannot enforce deadlines. Without the timer, the task's user could block the
+/// supervisor by suspending this process or stalling its file access.
 fn kill_unless_started_within(timeout: Duration) {
-    // SAFETY: zeros are valid for both structs, and the pointers outlive the calls. These are plain system calls, because older C libraries
-    // allocate in `timer_create`.
+    // SAFETY: zeros are valid for both structs, and the pointers outlive the calls. The code makes raw system calls, because older C
+    // libraries allocate memory in `timer_create`.
     unsafe {
         let (mut event, mut time): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
         event.sigev_notify = libc::SIGEV_SIGNAL;
@@ -137,8 +137,8 @@ impl SpawnContext<'_> {
                 return Err(io::Error::last_os_error());
             }
         }
-        // SAFETY: the default action runs no handler code. SIGPIPE is reset because Rust programs ignore it, and the new program would
-        // inherit that.
+        // SAFETY: the default action runs no handler code. Rust programs ignore SIGPIPE, so without this reset the new program would ignore
+        // it too.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
         kill_unless_started_within(self.timeout);
         self.birth.apply()?;

@@ -1,7 +1,7 @@
-//! The description of a process and its supervision, which the worker writes to the supervisor's socket.
+//! Describes a process and how to supervise it. The worker writes this description to the supervisor's socket.
 //!
-//! The encoding is a list of `name=value` strings, which needs no serialization library and keeps the program small. Unknown names are
-//! rejected.
+//! The encoding is a list of `name=value` strings, which needs no serialization library and keeps the supervisor program small. Unknown
+//! names are rejected.
 
 use crate::Lease;
 use crate::assignment::{assignment, split_assignment};
@@ -16,7 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// In an encoded description, this separates the settings from the process's arguments.
+/// Separator between the settings and the process's arguments in an encoded process description.
 const ARGV_SEPARATOR: &str = "--";
 /// Size of the length prefix in an encoded description. The prefix counts all the bytes that follow it.
 const LENGTH_BYTES: usize = size_of::<u32>();
@@ -30,7 +30,7 @@ pub struct ProcessSpec {
     pub argv: Vec<String>,
     /// The whole environment of the process.
     pub env: Vec<(OsString, OsString)>,
-    /// Candidates for the working directory. The process starts in the last candidate that it may enter.
+    /// Candidates for the working directory. If the process can enter several of them, it starts in the one that is listed last.
     pub dirs: Vec<PathBuf>,
     /// User, if it differs from the supervisor's.
     pub user: Option<Credentials>,
@@ -61,10 +61,10 @@ pub struct ProcessSpec {
 }
 
 impl ProcessSpec {
-    /// Encodes the description as a length prefix followed by zero-terminated strings.
+    /// Encodes this `ProcessSpec` as a length prefix followed by zero-terminated strings.
     ///
     /// # Errors
-    /// Fails if a string contains a zero byte, or if the description is too long.
+    /// Fails if a string contains a zero byte, or if the encoded result is too long.
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; LENGTH_BYTES];
         for text in self.to_args() {
@@ -94,7 +94,7 @@ impl ProcessSpec {
         Self::decode(&bytes).ok_or_else(|| Errno::INVAL.into())
     }
 
-    /// Returns the settings, the separator, and the arguments of the process.
+    /// Converts this spec to a list of strings: first the settings as `name=value`, then a separator, and then the process's arguments.
     fn to_args(&self) -> Vec<OsString> {
         let mut args = Vec::new();
         let mut number = |name: &str, value: Option<u64>| {

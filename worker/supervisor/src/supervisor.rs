@@ -49,7 +49,8 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
 }
 
 /// Waits for a start request, and returns its file descriptors. Returns `None` if the supervisor is no longer needed, or if the request is
-/// invalid. A worker that has sent a request then gets a connection reset, which tells it that nothing was started.
+/// invalid. The supervisor then exits. A worker that has already sent a request sees a connection reset, which tells it that nothing was
+/// started.
 fn next_request(worker: &UnixStream) -> Option<Files<OwnedFd>> {
     loop {
         let mut socket = [PollFd::new(worker, PollFlags::IN)];

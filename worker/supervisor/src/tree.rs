@@ -42,13 +42,14 @@ impl ProcessTree {
         self.signal(Signal::TERM).map(drop)
     }
 
-    /// Kills all current processes, and returns their ids. Repeat until the supervisor has no children, because processes may be forking.
+    /// Kills all current processes, and returns their ids. The caller must repeat this call until the supervisor has no children, because
+    /// processes may be forking.
     pub(crate) fn kill(&self) -> io::Result<BTreeSet<i32>> {
         let held = self.leaf.as_ref().map_or(Ok(()), RunCgroup::kill);
         held.and(self.signal(Signal::KILL))
     }
 
-    /// Returns the names of processes whose parents have ended, which makes them children of the supervisor. Limited to [`NAMES_MAX`].
+    /// Returns the names of up to [`NAMES_MAX`] orphaned processes. A process becomes a child of the supervisor when its own parent ends.
     pub(crate) fn leftover_process_names(&self) -> Vec<String> {
         let root = self.supervisor.as_raw_pid();
         let all = processes(Path::new("/proc")).into_iter().flatten();
@@ -56,8 +57,8 @@ impl ProcessTree {
         children.take(NAMES_MAX).map(|stat| stat.name()).collect()
     }
 
-    /// Signals each descendant once. A direct child of the supervisor is signalled as soon as it is found in `/proc`. It may belong to a
-    /// chain of processes that fork and exit faster than `/proc` can be scanned.
+    /// Signals each descendant once. A direct child of the supervisor is signalled as soon as it is found in `/proc`, because the child may
+    /// belong to a chain of processes that fork and exit faster than `/proc` can be scanned.
     fn signal(&self, signal: Signal) -> io::Result<BTreeSet<i32>> {
         let root = self.supervisor.as_raw_pid();
         let mut others: BTreeMap<i32, Vec<ProcessStat>> = BTreeMap::new();

@@ -19,7 +19,7 @@ const WAIT_MS: u32 = 30_000;
 struct Reader {
     part: v1::AuditPart,
     from: u64,
-    /// Earliest time of the lines to read. Only the first request needs it.
+    /// Only lines from this time on are read. The value is needed only for the first request.
     since: Option<i64>,
 }
 
@@ -70,7 +70,7 @@ pub(in crate::verbs) async fn audit(cluster: &CommandContext, args: &Audit) -> R
     let limit_each = limit.saturating_add(1);
     let mut lines = changes.read_lines(&cluster.client, limit_each).await?;
     lines.extend(tasks.read_lines(&cluster.client, limit_each).await?);
-    // The sort is stable, so the lines of each part keep their order.
+    // Merge the two parts of the audit log by time. The sort is stable, so lines with the same time keep their order.
     lines.sort_by_key(|line| line.at_unix_ms);
     if args.follow {
         print_lines(cluster, lines)?;

@@ -133,7 +133,7 @@ fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
     (!names.is_empty()).then_some(v1::AllowList { names })
 }
 
-/// Returns the command that the token's user has to type.
+/// Returns the shell command that the recipient of a new token must run to start using it.
 fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node], token: &str) -> Option<String> {
     let list = |address: fn(&v1::Node) -> &String| {
         let addresses = nodes.iter().map(address).filter(|address| !address.is_empty());
@@ -183,7 +183,8 @@ async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliE
     if let Some(name) = &args.name {
         validate_names("--name", [name])?;
         let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
-        // Also revoke the same person's other tokens. They have a different name if the person's mail address has changed.
+        // Also revoke all other tokens of the same person. A person's tokens can have different names if the person's mail address has
+        // changed.
         let named = tokens.iter().filter(|token| token.name == *name);
         let people: Vec<&String> = named.flat_map(|token| &token.person).chain([name]).collect();
         let is_meant = |token: &&v1::AccessToken| {

@@ -6,8 +6,8 @@ use sched_core::task::validate;
 use sched_proto::v1;
 
 impl Client {
-    /// Stops assigning runs to a worker, even after it reconnects; its current runs continue. A worker that is already drained keeps its
-    /// first note.
+    /// Stops assigning runs to a worker, even after it reconnects; its current runs continue. If the worker is already drained, its
+    /// existing note is kept and `note` is ignored.
     pub async fn drain_worker(&self, worker: &str, note: &str) -> Result<(), ClientError> {
         validate::validate_name("worker", worker)?;
         validate::validate_text("note", note)?;

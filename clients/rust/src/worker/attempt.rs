@@ -80,8 +80,8 @@ fn join_result_to_handler_result(
     }
 }
 
-/// Waits until the handler must be aborted. That is the case once it has been asked to stop, by a user or because of a limit, and the grace
-/// period has passed.
+/// Waits until the handler must be aborted. It first waits for a stop request, which comes from a user or from an exceeded limit, and then
+/// for the end of the grace period.
 async fn wait_until_overdue(stopper: &StopRequester, output: &AttemptOutput, limits: HandlerTimeLimits) {
     let mut signal = stopper.signal();
     tokio::select! {
@@ -113,8 +113,8 @@ async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> St
     }
 }
 
-/// Returns the attempt's verdict and result bytes. The verdict comes from the handler's return value. If the handler did not return, it
-/// comes from the cause of the stop request.
+/// Returns the attempt's verdict and result bytes. The verdict comes from the handler's return value. If the handler did not return, the
+/// verdict depends on why the attempt was stopped (`cause`).
 fn decide_verdict(returned: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let verdict = match returned {
         Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result)),

@@ -28,7 +28,8 @@ use tonic::{Code, Request};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for connecting to the leader after a redirect. It is short, because the redirecting node can relay the stream instead.
 const LEADER_HINT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the worker uses a relay instead of dialling the leader, after a direct connection to the leader has timed out.
+/// If a direct connection to the leader times out, the worker stops dialling the leader for this long, and lets another node relay its
+/// stream.
 const UNREACHABLE_LEADER_BACKOFF: Duration = Duration::from_secs(300);
 /// Maximum number of addresses whose failures the dialler remembers. This is ample, because a cluster has few nodes.
 const ADDRESSES_MAX: usize = 64;
@@ -75,10 +76,10 @@ pub struct GrpcDialer {
 #[derive(Default, Debug)]
 struct DialState {
     /// The last redirect, as (leader's address, redirecting node's address). If the leader is unreachable, the redirecting node serves as a
-    /// relay. After a broken stream, the worker dials the same leader first and may need that relay again, so the pair is kept until the
-    /// redirecting node fails.
+    /// relay. The addresses are kept until the redirecting node fails, because after a broken stream the worker dials the same leader first
+    /// and may need the relay again.
     hint: Option<(String, String)>,
-    /// Leader addresses that timed out after a redirect. The value is the time until which the address is not dialled directly.
+    /// Leader addresses that timed out after a redirect. Each address maps to the time at which the worker may dial it directly again.
     silent: BTreeMap<String, Instant>,
     /// The last failure reason for each address. The map is cleared when a session starts.
     failures: BTreeMap<String, String>,
@@ -197,7 +198,8 @@ impl Connection for GrpcConnection {
         let GrpcConnection { service, dialler, address, is_relayed } = *self;
         async move {
             let (tx, rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
-            // Queue Hello before the call, because the leader may wait for it before it replies. The new channel cannot be full or closed.
+            // Queue `Hello` before making the call, because the leader may not reply until it has received `Hello`. `try_send` cannot fail,
+            // because a new channel is neither full nor closed.
             tx.try_send(hello).map_err(|e| e.to_string())?;
             let mut request = Request::new(ReceiverStream::new(rx));
             if is_relayed {
@@ -219,7 +221,8 @@ impl Connection for GrpcConnection {
                 Ok(Err(status)) => (NO_CONNECTION_MESSAGE, describe_status(&status)),
                 Err(_) => (NO_CONNECTION_MESSAGE, format!("the stream was not accepted within {OPEN_TIMEOUT:?}")),
             };
-            // The relaying node may be overloaded, so allow direct connections to the leader again.
+            // If the failed connection went through a relaying node, that node may be overloaded. So allow direct connections to the leader
+            // again.
             if is_relayed {
                 dialler.known.lock().silent.clear();
             }

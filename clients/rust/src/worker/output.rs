@@ -50,8 +50,8 @@ impl OutputBuffer {
         &self.kept[self.kept.len().saturating_sub(bytes)..]
     }
 
-    /// Returns up to `limit` bytes of output, starting at `offset`. If the bytes there were already dropped, it starts at the oldest byte
-    /// that is still kept.
+    /// Returns up to `limit` bytes of output, starting at `offset`. If the bytes at `offset` were already dropped, the result starts at the
+    /// oldest byte that is still kept.
     pub(super) fn read(&self, offset: u64, limit: usize) -> OutputSlice {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);

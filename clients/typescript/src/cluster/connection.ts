@@ -10,11 +10,14 @@ import { now } from "../duration.js";
 import { Untrusted } from "../errors.js";
 import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./credentials.js";
 
-/** The name in the certificate of every node, whatever its address is. */
+/** The host name in node certificates. It is the same for all nodes, regardless of their addresses. */
 const CLUSTER_NAME = "sched.internal";
 /** Maximum size of a response. It is enough for 2,000 attempts with the largest payloads and inputs. */
 const ANSWER_BYTES_MAX = 400 * 1024 * 1024;
-/** Maximum number of TLS handshakes at once. They are expensive for a node, so a burst of calls is served sooner by reusing sockets. */
+/**
+ * Maximum number of concurrent TLS handshakes. Handshakes are expensive for a node, so a burst of calls completes sooner if the calls reuse
+ * existing sockets.
+ */
 const HANDSHAKES_MAX = 4;
 /**
  * If a request's timer fires this late, the process was stalled. The request then gets more time, because its response may have arrived
@@ -106,8 +109,8 @@ export class Connection {
     if (body !== undefined) headers["content-type"] = "application/json";
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
     const agent = await this.#agent;
-    // Queue the request until a socket is free or an earlier call fails. The time in the queue does not count towards `timeoutMs`.
-    // Otherwise the request would start with little time left and probably time out, which destroys its socket.
+    // Queue the request until a socket is free or an earlier call fails. The time in the queue does not count towards `timeoutMs`. If that
+    // time counted, the request would start with little time left and probably time out, and a timeout destroys the socket.
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
         if (this.#isClosed) return reject(new Error("another call to it has just failed"));

@@ -6,7 +6,7 @@ import { closeSync, constants, fstatSync, openSync, readFileSync, type Stats } f
 import { isAbsolute, join } from "node:path";
 import { CredentialsError } from "../errors.js";
 
-/** Maximum size of a credentials file: far more than a key, a chain of certificates or a hundred contexts need. */
+/** Maximum size of a credentials file. It leaves plenty of room for a key, a certificate chain or a hundred saved logins. */
 export const FILE_BYTES_MAX = 256 * 1024;
 const PORT_DEFAULT = 7400;
 
@@ -127,7 +127,10 @@ function parseContexts(path: string, file: string): Map<string, string[]> {
   throw new CredentialsError(`${path}: line ${file.slice(0, length).split("\n").length} is not as \`schedcli login\` writes it`);
 }
 
-/** Returns the path of a file in an XDG base directory. A relative path in the variable is ignored, as the XDG specification requires. */
+/**
+ * Returns the path of a file in an XDG base directory. The environment variable named by `variable` is ignored if it holds a relative path,
+ * as the XDG specification requires.
+ */
 function userFile(variable: string, belowHome: string, name: string): string | undefined {
   const base = [process.env[variable] ?? "", join(process.env.HOME ?? "", belowHome)].find(isAbsolute);
   return base && join(base, "sched", name);
@@ -150,7 +153,10 @@ function readFile(path: string, { isPrivate } = { isPrivate: true }): string | u
   }
 }
 
-/** Throws if other users have access to a file. A file owned by root may be readable by its group, as mounted secrets are. */
+/**
+ * Throws if other users have access to a file. As an exception, a file that root owns may be readable by its group, because mounted secrets
+ * have these permissions.
+ */
 function checkPrivate({ uid, mode }: Stats, user: number): void {
   if (user !== 0 && uid !== 0 && uid !== user) throw new Error(`belongs to user ${uid}, but this process runs as user ${user}`);
   if (mode & (uid === 0 ? 0o037 : 0o077)) throw new Error("other users have access to it; run `chmod 600` on it");

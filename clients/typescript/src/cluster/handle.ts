@@ -10,8 +10,8 @@ import type { Transport } from "./transport.js";
 /** Maximum duration of one long poll. The limit lets the client notice an unresponsive node, and gives other waiting calls their turn. */
 const WAIT_MS_MAX = 5000;
 /**
- * Extra time after the caller's timeout for the last response to arrive. It lets `result` return an ended job's result even if the timeout
- * is 0.
+ * How much longer to wait for the last response after the caller's timeout has expired. With this extra time, `result` can return the
+ * result of an ended job even if the timeout is 0.
  */
 const LAST_ANSWER_MS = 2000;
 /** Poll interval while the cluster is unreachable. `result` keeps waiting through an outage. */

@@ -24,8 +24,8 @@ const AVOID_MS = 30_000;
 /** Maximum number of calls in progress, because each needs a socket. */
 const CALLS_MAX = 128;
 /**
- * The circuit breaker closes automatically this long after a failed probe. This is needed because some hosting platforms freeze the process
- * between requests, so no probe could close the breaker.
+ * After a failed probe, the circuit breaker blocks calls for at most this long. Some hosting platforms freeze the process between requests,
+ * so no further probe can run. Without this timeout, calls would stay blocked on those platforms.
  */
 const BREAKER_MS = 10_000;
 /** The client stops probing an unreachable cluster if the application has made no call for this long. */

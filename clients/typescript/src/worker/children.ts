@@ -1,7 +1,8 @@
 // Manages the child processes that handlers start. It ends them when their attempt is stopped or the worker dies. It also relays their
 // output, so that they are not harmed if the worker's log is closed or stalled.
 //
-// Node.js cannot adopt orphaned processes. So each child gets a marker variable in its environment, which later identifies its descendants.
+// Node.js cannot adopt orphaned processes. So each child gets an environment variable as a marker. The child's descendants inherit the
+// marker, so they can be found later.
 
 import { type ChildProcess, execFileSync, spawn, type StdioOptions } from "node:child_process";
 import { closeSync, constants, fstatSync, mkdtempSync, openSync, rmSync } from "node:fs";
@@ -28,7 +29,10 @@ type Unstarted = ChildProcess & { spawn(options: { envPairs?: string[]; stdio?: 
 class Supervisor {
   #process: ChildProcess | undefined;
   readonly #watched = new Map<string, number[]>();
-  /** The pipes that replace stdout and stderr. If both go to the same log, they share a pipe, which keeps the order of lines. */
+  /**
+   * The pipes that replace stdout and stderr. If stdout and stderr go to the same log, they share one pipe, so that their lines stay in
+   * order.
+   */
   readonly #relays = (fstatSync(1).ino === fstatSync(2).ino ? [[1, 2]] : [[1], [2]])
     .filter((logs) => !logs.some(isatty))
     .flatMap((logs) => {
@@ -100,7 +104,10 @@ class Supervisor {
   }
 }
 
-/** The supervisor is created when a handler first starts a program, so a worker without child programs needs no extra process. */
+/**
+ * The supervisor of this worker's child programs. It is created only when a handler first starts a program, so a worker without child
+ * programs needs no extra process.
+ */
 let supervisor: Supervisor | undefined;
 
 /** Creates a real pipe. The pipes of Node.js are sockets, and a script cannot open /dev/stderr if that is a socket. */

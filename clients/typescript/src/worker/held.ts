@@ -6,7 +6,10 @@ import type { Ending } from "./threads.js";
 export interface StopCause {
   outcome: "stopped" | "failed" | "crashed";
   reason: string;
-  /** Whether the attempt stops only because the worker has lost contact. The cluster may still want its work. */
+  /**
+   * Whether the attempt stops only because the worker has lost contact with the cluster. In that case, the cluster may still want the
+   * attempt's work done.
+   */
   isPrecaution?: boolean;
 }
 
@@ -32,8 +35,8 @@ export class HeldAttempt {
   }
 
   /**
-   * Returns a cause to stop the attempt if it has exceeded its time limit, its progress timeout, or the time allowed without contact to the
-   * cluster.
+   * Returns the reason why the attempt must stop, if any. An attempt must stop once it exceeds its time limit, its progress timeout, or the
+   * time allowed without contact with the cluster.
    */
   findExceededLimit(time: number, contactAt: number): StopCause | undefined {
     const { time_limit_ms, progress_timeout_ms, stop_after_ms } = this.assignment;
@@ -57,8 +60,8 @@ export class HeldAttempt {
 
   toEndedReport(ending: Ending): string {
     const { attempt, started_at_ms, ended_at_ms } = ending;
-    // A handler that reacts to the abort signal may return normally with its work undone. So an attempt that was asked to stop counts as
-    // finished only if the signal did not affect its handler.
+    // A handler that reacts to the abort signal may return normally without having finished its work. So an attempt that was asked to stop
+    // counts as finished only if the signal did not affect its handler.
     const isDone = this.stop?.outcome === "stopped" && ending.outcome === "finished" && !ending.isDisturbed;
     if (this.stop && !isDone) ending = { attempt, started_at_ms, ended_at_ms, outcome: this.stop.outcome, reason: this.stop.reason };
     const report = JSON.stringify({ ...ending, ...this.output?.toReport(), result: undefined, isDisturbed: undefined });

@@ -30,7 +30,7 @@ export function wrapStream(
       if (background && isBlocking(stream.fd)) background.write(Buffer.from(args[0]));
       else if (stream.writableLength < BACKLOG_BYTES_MAX) Reflect.apply(write, stream, args);
     } catch {
-      // A failed write to the log is harmless, because the run's output already has a copy.
+      // Ignore a failed write to the worker's log, because the same text was already added to the run's output.
     }
     return true;
   };

@@ -10,8 +10,8 @@ import { warn } from "./threads.js";
 
 const SETTLED_INTERVAL_MS = 60_000;
 /**
- * Interval between updates of the periodic tasks. It applies after an error, and while workers with another version of the application are
- * running.
+ * Shorter interval between updates of the periodic tasks. This interval is used after an error, and while some workers run another version
+ * of the application.
  */
 const UNSETTLED_INTERVAL_MS = 2000;
 

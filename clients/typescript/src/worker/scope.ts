@@ -38,8 +38,8 @@ export function watchProcess(): void {
     chdir(folder);
   };
   syncBuiltinESMExports();
-  // Add an `uncaughtException` listener only for a single error, and only if a handler caused it. A permanent listener would also swallow
-  // errors from the rest of the program.
+  // If a job's handler caused the uncaught error, catch that error with a one-time `uncaughtException` listener. A permanent listener would
+  // also swallow errors from the rest of the program.
   process.on("uncaughtExceptionMonitor", (error) => {
     const scope = scopes.getStore();
     if (scope) process.once("uncaughtException", () => scope.contain(error));

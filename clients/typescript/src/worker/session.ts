@@ -30,13 +30,13 @@ const TICK_MS = 50;
 const GATHER_MS = 1;
 /**
  * Time window for measuring throughput. By default, the worker prefetches as many jobs as it finished in the last window. That number is
- * rounded down to a value in `PREFETCH_STEPS`, because each change costs the cluster a Raft commit.
+ * rounded down to a value in `PREFETCH_STEPS`, because each change to the prefetch count costs the cluster a Raft commit.
  */
 const PREFETCH_WINDOW_MS = 250;
 const PREFETCH_STEPS = [256, 64, 16];
 /**
- * Time allowed for the response to a poll, in addition to the node's long-poll wait. A worker must stop its handlers if it loses contact
- * for too long, so this time is short enough to reach another node first.
+ * Time allowed for the response to a poll, in addition to the node's long-poll wait. The time is short, so that the worker can reach
+ * another node before the loss of contact forces it to stop its handlers.
  */
 const ANSWER_MS = 1500;
 /** A handler counts as stuck if it has not ended this long after its abort signal. */
@@ -48,7 +48,7 @@ const BLOCKED_MS = 3000;
  * Kubernetes gives a pod.
  */
 const LEAVE_MS = 4000;
-/** Time for which stuck handlers may hold up other work, before the process is replaced. */
+/** The worker process is replaced if stuck handlers hold up other work for this long. */
 const OBSTRUCTION_MS = 10_000;
 /**
  * Amount by which the backoff grows each time a request has failed on all nodes. The backoff is capped at `PAUSE_MS_MAX`, which is a fifth
@@ -337,8 +337,8 @@ class Session {
   }
 
   /**
-   * Drains the worker and ends its process if stuck handlers hold up other work. This is postponed while the cluster is unreachable, so
-   * that results that it has not recorded are not lost.
+   * Drains the worker and ends its process if stuck handlers hold up other work. While the cluster is unreachable, the worker postpones the
+   * drain, because exiting would lose any results that the cluster has not yet recorded.
    */
   #replaceIfObstructed(time: number): void {
     if (!this.#shared.hasContact || !this.#isObstructed()) this.#unobstructedAt = time;

@@ -8,8 +8,8 @@ const listeners = new Set<unknown>();
 /**
  * Calls `stop` at SIGTERM, SIGHUP and SIGINT. Returns the function to call when the worker has stopped.
  *
- * Once a signal has a listener, it no longer ends the process, and an HTTP server could keep the process alive forever. So the last worker
- * to stop ends the process, unless the application has its own listener for the signal.
+ * Node.js does not exit on a signal that has a listener, so an application's HTTP server could keep the process alive forever. This module
+ * therefore ends the process after the last worker has stopped, unless the application has its own listener for the signal.
  */
 export function stopOnSignals(stop: () => void): () => void {
   let mustExit = false;

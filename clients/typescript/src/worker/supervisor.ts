@@ -1,8 +1,8 @@
 // The supervisor, a helper process for workers whose handlers start child programs. `children.ts` starts it.
 //
-// When its stdin closes, it kills the programs of the running attempts. So even after a `kill -9` of the worker, these programs do not
-// overlap with the next attempt. It also relays their output to the worker's log, and drops what the log cannot take. File descriptors from
-// 3 upwards come in pairs: a pipe to read, and the log to write to.
+// When its stdin closes, the supervisor kills the programs of the running attempts. So even after a `kill -9` of the worker, these programs
+// do not overlap with the next attempt. The supervisor also relays the programs' output to the worker's log, and drops output if the log
+// cannot keep up. File descriptors from 3 upwards come in pairs: a pipe to read, and the log to write to.
 
 import { fstatSync, writeFile } from "node:fs";
 import { Socket } from "node:net";
@@ -35,7 +35,8 @@ async function relay(pipe: number): Promise<void> {
   }
 }
 
-// Ignore stop signals: systemd sends them to every process of the service, but the handlers still have their grace period.
+// Ignore stop signals. systemd sends them to every process of the service, but this supervisor must keep running during the job handlers'
+// grace period.
 for (const signal of ["SIGTERM", "SIGHUP", "SIGINT"]) process.on(signal, () => {});
 const relays = Array.from({ length: Number(process.argv[2]) }, (_, index) => relay(3 + 2 * index));
 // The process ends itself with SIGKILL, because `process.exit` would wait for a blocked write.

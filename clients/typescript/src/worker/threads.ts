@@ -10,20 +10,20 @@ import { now } from "../duration.js";
 import { BackgroundWriter } from "./log.js";
 
 /**
- * After a response arrives, the worker counts as being in contact with the cluster for this long. The time counts from when the request was
- * sent.
+ * When a request gets a response, the worker considers itself in contact with the cluster for this long, counted from the time it sent the
+ * request.
  */
 export const CONTACT_MS = 4000;
 /** Interval of the heartbeat by which the handlers' event loop shows that it is not blocked. */
 export const PULSE_MS = 100;
 /**
- * Timeout for sending the final reports when the process exits. If a run is not reported in time, the cluster waits for its lease to
- * expire, and treats the run as a possible cause of the exit.
+ * Timeout for sending the final reports when the process exits. If a run is not reported in time, the cluster waits for the run's lease to
+ * expire, and assumes that the run may have caused the process to exit.
  */
 export const LAST_REPORT_MS = 2000;
 /**
- * Size of the ticket table, in which each attempt that waits to start holds one entry (its ticket). The size is about twice the largest
- * allowed sum of slots and prefetch.
+ * Size of the ticket table. Each attempt that is waiting to start has one entry in this table, called its ticket. The size is about twice
+ * the largest allowed value of `slots + prefetch`.
  */
 const TICKETS_MAX = 4096;
 
@@ -141,8 +141,8 @@ export class SharedState {
 const stderr = new BackgroundWriter(2);
 
 /**
- * Writes a line directly to stderr. This avoids `console`, which in a worker thread depends on the application's event loop, and a handler
- * may be blocking that loop.
+ * Writes a line directly to stderr, without using `console`. In a worker thread, `console` depends on the application's event loop, which a
+ * handler may be blocking.
  */
 export function warn(text: string): void {
   stderr.write(Buffer.from(`sched: ${text}\n`));

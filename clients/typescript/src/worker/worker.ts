@@ -1,4 +1,4 @@
-// The part of a worker that runs handlers, in the application's thread. threads.ts explains both threads.
+// The part of a worker that runs handlers. A worker uses two threads (see `threads.ts`), and this part runs in the application's thread.
 
 import { randomBytes } from "node:crypto";
 import { closeSync, openSync } from "node:fs";
@@ -17,8 +17,8 @@ import { stopOnSignals } from "./signals.js";
 import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
 
 /**
- * How long a job is postponed if this worker has no handler for it. During a deployment, a newer worker that has the handler may be running
- * by then.
+ * How long a job is postponed if this worker has no handler for it. During a deployment, the delay gives a newer worker that has the
+ * handler time to start.
  */
 const UNKNOWN_JOB_DELAY = "5s";
 /**
@@ -170,7 +170,8 @@ export class Worker {
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
     const running = new RunningAttempt(ticket, this.#slots > 1, assignment, this.#send);
     this.#running.set(assignment.attempt, running);
-    // The hook tracks which handler blocks the event loop. It slows promises down, so only attempts with a time limit enable it.
+    // Enable the hook that tracks which handler blocks the event loop. The hook slows down promises, so enable it only if the attempt has a
+    // time limit or a progress timeout.
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
     this.#shared.activeTicket = ticket;
     await scopes.run(running, () => running.run((context) => this.#execute(context)));

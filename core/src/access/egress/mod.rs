@@ -1,8 +1,8 @@
 //! Restricts the IP addresses that HTTP tasks and webhooks may reach.
 //!
-//! Tasks are untrusted, but they run next to services that trust their network, such as databases and cloud metadata services, which give
-//! out credentials. Checking host names would not help, because the owner of a name decides what it resolves to. So the check applies to IP
-//! addresses: to a literal address in the URL, and to each resolved address just before it is dialled.
+//! Tasks are untrusted, but they run next to services that trust any caller on their network. Examples are databases, and the cloud
+//! metadata services that give out credentials. Checking host names would not help, because the owner of a name decides what it resolves
+//! to. So the check applies to IP addresses: to a literal address in the URL, and to each resolved address just before it is dialled.
 
 use crate::error::Rejection;
 use crate::limits;
@@ -144,7 +144,8 @@ const IPV4_EMBEDDING_RANGES: [(Network, u32); 5] = [
     (Network::v6([0x2002, 0, 0, 0], 0, 16), 80),
 ];
 
-/// Returns the address that the rules are applied to. For an IPv6 address that embeds an IPv4 address, that is the embedded address.
+/// Returns the address to check against the egress rules. If `address` is an IPv6 address that embeds an IPv4 address, returns the embedded
+/// address.
 fn canonical_address(address: IpAddr) -> u128 {
     let bits = match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
@@ -169,7 +170,7 @@ enum AddressScope {
     Private,
 }
 
-/// The addresses that the http tasks and webhooks of a namespace may reach. Written `public`, `private`, or as a list such as
+/// The addresses that a namespace's HTTP tasks and webhooks may reach. In text form, a rule is `public`, `private`, or a list such as
 /// `public, 10.1.0.0/16`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EgressRule {

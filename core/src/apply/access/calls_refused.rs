@@ -1,4 +1,4 @@
-//! Records rejected calls in the audit log. The leader counts these calls, and reports the counts once a minute.
+//! Records rejected calls in the audit log. The leader counts the rejections, and reports the totals once a minute.
 
 use crate::access::Refusal;
 use crate::apply::ctx::{ApplyContext, HandlerError};

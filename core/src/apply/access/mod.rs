@@ -23,8 +23,8 @@ pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
         }
         AccessChange::RevokeToken { id } => token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => token::login(ctx, *hash, *lifetime_ms),
-        // Only redeem the token here. The node becomes a member later, using the cluster key that the leader gives it. That key never
-        // enters the log.
+        // This command only redeems the join token. The joining node gets the cluster key from the leader, and later uses that key to
+        // become a member. The cluster key is never written to the log.
         AccessChange::Enter { .. } => ctx.redeem_token().map(|_| Reply::Done),
         AccessChange::SetNamespace { namespace, rules, generation } => {
             namespace::set(ctx, namespace, rules, *generation)

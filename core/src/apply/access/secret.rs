@@ -36,7 +36,7 @@ pub(super) fn store(
     let old: Option<Secret> = ctx.get(&key)?;
     let next = old.as_ref().map_or(0, |old| old.version) + 1;
     // The new version must be the stored version plus one. A wrong version cannot be corrected here, because the value's encryption key was
-    // derived from it.
+    // derived from the version number.
     require_unchanged("secret", name, Some(version), next)?;
     if old.is_none() {
         let most = limits::SECRETS_MAX;

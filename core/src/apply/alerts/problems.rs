@@ -79,8 +79,8 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         recent.failures = recent.failures.saturating_add((!is_counted).into()).max(1);
-        // Open a problem only after `alert_after` consecutive failures. A one-shot task gets its problem at once, because it has no further
-        // runs.
+        // Open a problem only after `alert_after` consecutive failures. For a one-shot task, open it after the first failure, because the
+        // task has no further runs.
         if recent.failures < status.policy.alert_after && status.kind != ScheduleKind::OneShot {
             return Ok(());
         }
@@ -156,8 +156,8 @@ impl ApplyContext<'_> {
         })
     }
 
-    /// Opens a problem, or replaces its report if it is already open. The closure `report` receives the problem's report count, which
-    /// includes the new report.
+    /// Opens a problem. If the problem is already open, replaces its report. The closure `report` builds the new report. Its argument is
+    /// the number of times that the problem has been reported, including this time.
     fn open_problem(&mut self, id: ProblemId, report: impl FnOnce(u64) -> Report) -> Result<(), StorageFault> {
         let Some(mut problem) = Problem::read(&self.staged, &id)? else {
             self.meta.problems[id.kind as usize] += 1;
@@ -194,7 +194,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Closes a problem if it is open, and tells its receivers how it has ended.
+    /// Closes a problem if it is open, and tells the problem's receivers how the problem ended.
     pub(crate) fn close_problem(
         &mut self,
         id: &ProblemId,

@@ -2,8 +2,8 @@
 //! `after`, the downstream task becomes due when all upstream tasks have ended, or when an upstream task ends with the wrong outcome. With
 //! `after_each`, it stays in the index, and runs after every upstream run.
 //!
-//! A downstream task is fired like any other task. So pauses, shutdown and the ledger apply to it, and a failure spreads along a chain of
-//! tasks in bounded steps.
+//! A downstream task is fired like any other task. So it obeys pauses and shutdown, and its ledger is updated as usual. A failure also
+//! travels down a chain one task at a time, which limits the work in each step.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::dependencies::needs::needing_tasks;
@@ -34,7 +34,8 @@ impl ApplyContext<'_> {
         for upstream in upstreams {
             let found = self.resolve_task_ref(upstream).and_then(|id| Ok((id, self.status(id)?)));
             let (id, upstream_status) = match found {
-                // An upstream task must be in the same namespace. A task in another namespace is reported as unknown.
+                // An upstream task must be in the same namespace as its downstream task. A task in another namespace is reported as
+                // unknown.
                 Ok((id, found)) if found.namespace == status.namespace => (id, found),
                 Ok(_) | Err(HandlerError::Reject(_)) => {
                     let name = match upstream {
@@ -81,10 +82,11 @@ impl ApplyContext<'_> {
             if let Some(problem) = upstream_fail_reason(upstream, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
             } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
-                // The upstream task was changed while this task was in the spool.
+                // The upstream task was changed to a one-shot task while this task was in the spool.
                 status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(upstream));
             } else if old.dependents >= limits::DEPENDENTS_MAX {
-                // The limit was checked at submission too, but that check did not count dependents that were still in the spool.
+                // The limit can be reached here even though it was checked at submission, because that check did not count the downstream
+                // tasks that were still in the spool.
                 status.fail_reason = Some(NoRunReason::UpstreamFull(upstream));
             } else if !old.has_final_outcome() {
                 status.waits_for.push(upstream);
@@ -112,7 +114,7 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the result of an ended task's last run, as an input for downstream tasks. Returns `None` if that run was deleted or is a
-    /// backfill, because an empty input could be mistaken for the real result.
+    /// backfill. Returning an empty input instead would be misleading, because it could be mistaken for the real result.
     fn input_from_ended_task(
         &self,
         id: TaskId,
@@ -182,8 +184,8 @@ impl ApplyContext<'_> {
         let input = self.input_from_ended_task(upstream, ended)?;
         let is_dequeued = ended.state == TaskState::Terminated;
         let name = &self.name_or_id(upstream)?;
-        // It is normal for a downstream task to end when the upstream schedule runs out. If the upstream task was dequeued or orphaned
-        // instead, the owner does not expect that, so it is reported as a problem.
+        // Report a problem if the upstream task was dequeued or orphaned, because the downstream task's owner does not expect that. In
+        // contrast, it is normal for a downstream task to end when the upstream schedule has no more occurrences.
         let is_lost = is_dequeued || ended.is_orphan;
         let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
         for downstream in self.dependents(upstream)? {
@@ -243,8 +245,8 @@ impl ApplyContext<'_> {
         let (upstream, is_success) = (run.id.task, run.state == RunState::Finished);
         let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
         let input = self.input_from(upstream, Some(run))?;
-        // A recurring upstream task may never end, so `after` waits only for its next run. A backfill run does not count, because it is for
-        // a past occurrence.
+        // A recurring upstream task may never end, so a downstream task with `after` waits only for the next upstream run. A backfill run
+        // does not end the wait, because it is for a past occurrence.
         let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
         let mut left = 0;
         for downstream in self.dependents(upstream)? {
@@ -281,8 +283,8 @@ impl ApplyContext<'_> {
                 let named = upstreams.iter_mut().filter(|upstream| **upstream == before);
                 named.for_each(|upstream| upstream.clone_from(&after));
             })?;
-            // Increase the downstream task's generation, so that an update based on its old definition is rejected and cannot restore the
-            // upstream task's old name.
+            // Increase the downstream task's generation, so that any update based on its old definition is rejected. Such an update would
+            // put the old upstream name back into the definition.
             let old = self.dependent_status(downstream)?;
             let mut new = old.clone();
             new.generation += 1;
@@ -303,8 +305,8 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         self.edit_upstreams(id, |written| {
-            // Pair old and new names by position. Skip the update if the lengths differ, which happens if an upstream task was deleted or
-            // is named twice.
+            // Pair old and new names by position. Skip the update if the two lists differ in length, which happens if an upstream task was
+            // deleted or is listed twice.
             if written.len() == present.len() {
                 let named = written.iter_mut().zip(present).filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
                 named.for_each(|(old, new)| *old = new);

@@ -1,5 +1,5 @@
 //! Maintains each downstream task's backlog: the ended upstream runs for which the task still has to run ([`crate::dependencies::follow`]).
-//! If a method changes `status`, the caller must store it.
+//! If a method changes `status`, the caller must store the changed status.
 
 use crate::apply::ctx::ApplyContext;
 use crate::apply::runs::NewRun;

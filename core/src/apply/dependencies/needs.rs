@@ -74,7 +74,7 @@ fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReaso
     Ok(())
 }
 
-/// If one of these methods changes `status`, the caller must store it.
+/// If one of these methods changes `status`, the caller must store the changed status.
 impl ApplyContext<'_> {
     /// Validates the policy `needs` of a new or changed task. For an update, `old` holds the previous definition and policies.
     pub(crate) fn check_needs(
@@ -93,8 +93,8 @@ impl ApplyContext<'_> {
             let field = if recurs { "name" } else { "schedule" };
             return refuse(field, format!("task {by} needs this task, so it must recur and have a name"));
         }
-        // A task must recur if another task lists its name in `needs`. This applies to a new name too, because a name stays in `needs`
-        // after the task that had it was dequeued.
+        // A task must recur if another task lists its name in `needs`. This also applies to a new or renamed task: its name may have
+        // belonged to a dequeued task, and still be listed in `needs`.
         if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
             && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
         {
@@ -164,7 +164,7 @@ impl ApplyContext<'_> {
         Ok(needs)
     }
 
-    /// Returns the time until which a run may wait for the upstream runs that it needs, if it starts waiting now.
+    /// Returns the deadline for a run that now starts to wait for its upstream runs.
     pub(crate) fn end_of_wait_for_needs(&self, status: &TaskStatus, run: &Run) -> Timestamp {
         deadline(run).unwrap_or_else(|| match status.next {
             NextRun::At(next) if run.waits_until_next_occurrence() && next > self.now() => next,
@@ -221,8 +221,8 @@ impl ApplyContext<'_> {
     /// Fails the runs that have waited too long for upstream runs. Call this before applying the overlap policy to the new occurrences in
     /// `times`.
     ///
-    /// Some runs may wait until their task's next occurrence. Only an occurrence that fires on time ends such a wait; a catch-up occurrence
-    /// does not.
+    /// Some runs may wait only until their task's next occurrence. This method fails those runs too, but only if the new occurrence fires
+    /// on time. A late (catch-up) occurrence does not end their wait.
     pub(crate) fn end_waits_before_firing(
         &mut self,
         task: TaskId,
@@ -266,7 +266,8 @@ impl ApplyContext<'_> {
         for id in needing_tasks(&self.staged, &old.namespace, from)? {
             let (mut task, old) = (self.task(id)?, self.status(id)?);
             let mut status = old.clone();
-            // Increase the generation, so that an update based on the old definition is rejected and cannot restore the old name.
+            // Increase the generation, so that an update based on the old definition is rejected. Such an update would put the upstream
+            // task's old name back into `needs`.
             status.generation += 1;
             status.policy.needs.iter_mut().filter(|name| *name == from).for_each(|name| name.clone_from(to));
             task.spec.policy.set("needs", &status.policy.needs.join(","))?;
@@ -277,7 +278,7 @@ impl ApplyContext<'_> {
     }
 
     /// Whether retention must keep `run` for a waiting downstream run. That is the case if the downstream run needs this occurrence, or if
-    /// the leader has not yet determined which occurrence it needs.
+    /// the leader has not yet determined which occurrence the downstream run needs.
     pub(crate) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
         for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
             if !keys::Need::with(run.id.task).with(at).scan(&self.staged, 1)?.is_empty() {

@@ -31,8 +31,8 @@ pub(crate) fn delete(
             ctx.delete_run(&mut status, &run)?;
             runs += 1;
             if status.is_needed {
-                // Have the leader recheck the downstream runs that need this occurrence. They now depend on an earlier run for the same
-                // occurrence, if such a run exists.
+                // Downstream runs may depend on the deleted run, so have the leader recheck them. If there is an earlier run for the same
+                // occurrence, they now depend on that run instead.
                 ctx.wake_releaser(id, run.scheduled_at);
             }
         }

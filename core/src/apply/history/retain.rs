@@ -1,7 +1,7 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 //!
-//! Retention deletes only history. It keeps a task's current runs ([`crate::task::CurrentRun`]) and ended tasks that have a name. These
-//! runs and tasks have no due entry in the expiry index, so the janitor (the leader's cleanup loop) does not keep revisiting them.
+//! Retention deletes only history. It keeps a task's current runs ([`crate::task::CurrentRun`]) and ended tasks that have a name. The
+//! expiry index does not list these runs and tasks as due, so the janitor (the leader's cleanup loop) does not keep revisiting them.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -17,8 +17,8 @@ use crate::time::Timestamp;
 
 /// Number of ended runs to read from the index at a time. It is small, because usually only one run has expired.
 const RUNS_PER_PAGE: usize = 8;
-/// If a run has expired but other tasks still need it, retention waits at least this long before it checks the run again. This minimum
-/// applies even if the retention period is shorter.
+/// Minimum delay before retention rechecks an expired run that other tasks still need. This minimum applies even if the retention period is
+/// shorter.
 const NEEDED_RUN_RECHECK_MS: i64 = 60_000;
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
@@ -65,9 +65,9 @@ fn prune_task(ctx: &mut ApplyContext<'_>, id: TaskId, too_many: bool) -> Result<
 
 /// Deletes a task's expired runs that have the given outcome, and finds the next expiry time. The caller must store `status`.
 ///
-/// The scan goes by run number, although runs can end out of order. It tracks the earliest end time among the runs that it keeps, and stops
-/// at the first run that was due at or after that time. No later run can have ended earlier, because a run's due time is a lower bound for
-/// the end times of all higher-numbered runs.
+/// The scan goes by run number, although runs can end out of order. The scan tracks the earliest end time of the runs that it keeps, say
+/// 10:00. It stops at the first run that was due at 10:00 or later. This is safe, because runs with higher numbers cannot have ended before
+/// 10:00.
 fn expire_runs(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -85,8 +85,8 @@ fn expire_runs(
         let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
             let run = ctx.listed_run(RunId::new(id, number))?;
-            // Keep a run for another retention period if other tasks need it. That includes the run for the newest occurrence, because
-            // future downstream runs will depend on it.
+            // Keep a run for another retention period if other tasks need it. For an upstream task, the run for the newest occurrence
+            // always counts as needed, because future downstream runs will depend on it.
             let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
             let ended_at = match run.ended_at.unwrap_or(until) {
                 at if at <= until && (is_newest || ctx.is_awaited(status, &run)?) => {
@@ -113,7 +113,7 @@ fn expire_runs(
             let bounds = RetentionCursor { number, ended_at }.merge(left);
             left = Some(bounds);
             // Stop if this run was scheduled at or after `bounds.ended_at`, because the remaining runs cannot have ended before that time.
-            // Keep scanning if that time is in the future, because it was then recorded before the clock was set back.
+            // But keep scanning if `bounds.ended_at` is in the future, which means that the clock has been set back.
             if run.scheduled_at >= bounds.ended_at && bounds.ended_at <= ctx.now() {
                 is_done = true;
                 break;
@@ -132,7 +132,7 @@ fn expire_runs(
 }
 
 /// Deletes an ended task and everything that belongs to it. Deleting a task with many runs takes several calls. If the task must be kept
-/// because it has a name, this only ends its LOST runs.
+/// because it has a name, this function only ends the task's LOST runs.
 fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
     let mut status = old.clone();
     for number in &old.lost {

@@ -40,8 +40,8 @@ impl ApplyContext<'_> {
         Ok(task)
     }
 
-    /// Deletes a task's old definitions. A definition is deleted if it was replaced earlier than `before`, and all older definitions are
-    /// deleted with it.
+    /// Deletes the task's definitions that were replaced earlier than `before`. Whenever a definition is deleted, all older definitions are
+    /// deleted too.
     pub(crate) fn delete_revisions(&mut self, id: TaskId, task: &Task, before: Timestamp) -> Result<(), StorageFault> {
         let mut replaced_at = task.change.as_ref().map_or(Timestamp::MAX, |change| change.at);
         for (earlier, _) in read_revisions(&self.staged, id, task)? {

@@ -1,5 +1,5 @@
-//! Handles `Backfill`, which creates runs for past occurrences. The leader computes their times, and the command states which generation of
-//! the task it used.
+//! Handles `Backfill`, which creates runs for past occurrences. The leader computes the times of the occurrences. The command states which
+//! generation of the task the leader used for that computation.
 
 use super::{InitialRunState, NewRun};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};

@@ -1,8 +1,8 @@
-//! `Expand`, and the life cycle of child runs ([`crate::run::children`]).
+//! Handles the `Expand` command and the life cycle of child runs ([`crate::run::children`]).
 //!
 //! One command creates all children of a parent, so a change of leader cannot leave some of them out. The parent ends in the same step as
-//! its last child. A child is [`Absent`] while its worker cannot run it. Whenever a worker's availability changes, the children that wait
-//! for this worker are updated.
+//! its last child. Each child is bound to one worker, and is [`Absent`] while that worker cannot run it. Whenever a worker's availability
+//! changes, the children that wait for this worker are updated.
 
 use super::retry::begin_new_round;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
@@ -130,7 +130,7 @@ impl ApplyContext<'_> {
         self.settle_parent(status, id)
     }
 
-    /// Stores a new or retried child run. It applies the overlap policy to the task's other child runs on the same worker.
+    /// Stores a new or retried child run. If the task has other child runs on the same worker, this method applies the overlap policy.
     fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
         let is_occurrence = old.is_none() && !run.origin.is_sequential();
         // With the overlap policy `queue-all`, the new child queues behind the earlier children and does not affect them.
@@ -160,8 +160,8 @@ impl ApplyContext<'_> {
         self.set_run(run.id, old, Some(&run))
     }
 
-    /// Returns the initial state for a child run that starts waiting for its worker. The child may be new, or it may run again after it was
-    /// LOST or had ended.
+    /// Returns the initial state for a child run that starts waiting for its worker. This function is used for new children, and for LOST
+    /// or ended children that run again.
     pub(crate) fn state_for_new_child(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if status.policy.overlap != OverlapPolicy::Allow && !self.children_on_same_worker(run)?.is_empty() {
             return Ok(RunState::Pending(Deferred));
@@ -190,8 +190,8 @@ impl ApplyContext<'_> {
             Some(absence) => {
                 self.end_child(status, Some(old), new, RunState::Failed, RunReason::WorkerAbsent(absence))?
             }
-            // The worker is available again, so let the child proceed. The child can still be waiting here, because a worker's return
-            // updates only a limited number of children.
+            // The worker is available again, so let the child proceed. When the worker returned, only a limited number of child runs were
+            // updated, so this child may have been left waiting.
             None => self.advance_due_run(status, old)?,
         }
         self.settle_parent_of(status, old)
@@ -272,8 +272,8 @@ impl ApplyContext<'_> {
         self.release_deferred_child(status, &new)
     }
 
-    /// Called after a child run has ended or been lost. If the task has deferred children waiting for the same worker, lets the next one
-    /// proceed.
+    /// Call this after the child run `ended` has ended or been lost. If the task has deferred child runs on the same worker, this lets the
+    /// next one proceed.
     pub(crate) fn release_deferred_child(&mut self, status: &TaskStatus, ended: &Run) -> Result<(), StorageFault> {
         let mut deferred = Vec::new();
         for id in self.children_on_same_worker(ended)? {
@@ -328,8 +328,8 @@ impl ApplyContext<'_> {
         child.parent().map_or(Ok(()), |parent| self.settle_parent(status, parent))
     }
 
-    /// Ends a parent run if all its children have ended. Otherwise, it cancels the pending children if the number of failures has reached
-    /// `stop_after`.
+    /// Ends a parent run if all its children have ended. If some children are unfinished and the number of failures has reached
+    /// `stop_after`, cancels the pending children.
     fn settle_parent(&mut self, status: &mut TaskStatus, id: RunId) -> Result<(), StorageFault> {
         let old = self.listed_run(id)?;
         let Some(mut children) = old.children else {
@@ -342,7 +342,7 @@ impl ApplyContext<'_> {
             let state = stop.map_or(children.outcome(), StopReason::end_state);
             return self.end_run(status, &old, new, state, RunReason::ChildrenEnded(children, stop));
         }
-        // Count LOST children as failures, so that a job that crashes its machine does not go on to crash the next one.
+        // Count LOST children as failures, so that a job that crashes its machine does not go on to crash the next machine.
         let failures = children.failed + children.lost;
         if children.is_stopped || children.stop_after.is_none_or(|limit| failures < limit) {
             return Ok(());
@@ -384,7 +384,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns the children of a task that have not ended.
+    /// Returns the task's unfinished child runs.
     pub(crate) fn unfinished_children_of_task(&self, task: TaskId) -> Result<Vec<RunId>, StorageFault> {
         self.scan_run_ids(Key::unfinished_children_range(task, 0..u64::MAX))
     }

@@ -63,8 +63,8 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
         attempt.usage = result.usage.filter(|_| !is_unknown(result));
     }
     if is_unknown(result) {
-        // The worker does not know the outcome, for example because it has restarted. It then does not know the attempt's times or output
-        // either, so do not record them.
+        // The worker does not know the outcome, for example because it has restarted. In that case the attempt's times and output are
+        // unknown too, so do not record them.
         return;
     }
     run.started_at = Some(result.started_at);
@@ -95,8 +95,8 @@ fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| attempt.can_reattach)
 }
 
-/// Checks that the attempt was assigned to the worker that reports it. If the attempt is so old that the run no longer lists it, the check
-/// passes, because such a report is only counted as stale.
+/// Checks that the attempt was assigned to the worker that reports it. The check also passes if the attempt is so old that the run no
+/// longer lists it. That exception is harmless, because a report about such an attempt is only counted as stale.
 fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Rejection> {
     let forgotten = usize::try_from(run.attempts_count).unwrap_or(usize::MAX) > run.attempts.len();
     let older = run.attempts.first().is_none_or(|oldest| token < oldest.token);
@@ -151,9 +151,9 @@ pub(crate) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
     })
 }
 
-/// Requeues a run that its worker has not started and will not start. This does not use up a try. A LOST run is requeued only if
-/// `reconcile` is set. The report is rejected if the worker's journal has shrunk, because the worker may then have forgotten that it
-/// started the run.
+/// Requeues a run after its worker has reported that it has not started the run and will not start it. Requeuing does not use up a try. A
+/// LOST run is requeued only if `reconcile` is set. The report is rejected if the worker's journal has shrunk, because the worker may then
+/// have forgotten that it started the run.
 pub(crate) fn requeue_unstarted_run(
     ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
@@ -249,8 +249,8 @@ impl EndingAttempt<'_, '_> {
                 self.fail_run(RunReason::Failed(reported(reason)))
             }
             (Verdict::Snooze { delay_ms, reason }, _) => {
-                // With HTTP status 429 or 503, the delay comes from `Retry-After`. It applies to all requests in the run's group, so pause
-                // the whole group.
+                // With HTTP status 429 or 503, the delay comes from `Retry-After`. That delay applies to all requests in the run's group,
+                // so pause the whole group.
                 if matches!(result.exit_code, Some(429 | 503)) && *delay_ms <= self.status.policy.tries.snooze_ms_max {
                     self.ctx.hold_group(self.old, *delay_ms)?;
                 }
@@ -285,8 +285,9 @@ impl EndingAttempt<'_, '_> {
         self.new.tries = self.new.tries.saturating_sub(1);
     }
 
-    /// Ends an attempt without using up its try, so that the next attempt continues the same try. The action may still exist remotely. If
-    /// it is at-most-once, the next attempt may only reattach to it, and must not start it again.
+    /// Ends an attempt without counting it against the run's tries, so that the next attempt continues the same try. The attempt's action
+    /// may still exist remotely. If the run is at-most-once, the next attempt may only reattach to that action, and must not start the
+    /// action again.
     fn interrupt(&mut self, end: AttemptEnd) {
         if self.can_reattach() && self.is_at_most_once() {
             self.new.reattach_try = Some(self.new.tries);
@@ -351,8 +352,8 @@ impl EndingAttempt<'_, '_> {
         self.requeue(0, RequeueReason::Interrupted(cause))
     }
 
-    /// Handles the loss of the worker. If another worker can reattach to the action, the action keeps running, and the run is requeued
-    /// without counting a try or a loss.
+    /// Handles the loss of the worker. If another worker can reattach to the action, the action keeps running, and the run is requeued with
+    /// its counts of tries and lost workers unchanged.
     fn lose_worker(mut self, cause: Cause) -> Result<(), StorageFault> {
         if !self.can_reattach() || !matches!(self.old.state, RunState::Running { .. }) {
             return self.lose_outcome(cause);
@@ -405,7 +406,8 @@ impl EndingAttempt<'_, '_> {
             new.adopt_policy(status);
         }
         if new.policy.group != old.policy.group {
-            // Force a short delay, because entering the delayed state frees the run's place in its old concurrency group.
+            // The run has moved to another concurrency group. Force a short delay, because delaying the run frees its place in the old
+            // group.
             delay = delay.max(1);
         }
         let until = ctx.now().plus_millis(delay);

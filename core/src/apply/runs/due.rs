@@ -69,7 +69,7 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
             let old = ctx.status(task)?;
             let mut status = old.clone();
             ctx.end_delay(&mut status, run)?;
-            // Write the task's status only if it has changed. Usually it has not, so this saves a write.
+            // The task's status usually stays the same, so save a write by storing the status only if it has changed.
             if status != old {
                 ctx.update_status(task, &old, &status)?;
             }

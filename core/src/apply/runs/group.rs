@@ -40,8 +40,8 @@ impl ApplyContext<'_> {
             return Ok(RunState::Pending(Ready));
         };
         let capacity = self.group_capacity(&run.namespace, &group.name)?;
-        // Treat the group as full if any run is blocked, so that this run does not overtake blocked runs. A run without a suitable worker
-        // is blocked too, and `unblock_runs` later makes it ready without taking capacity.
+        // Treat the group as full if any run is blocked, so that this run does not overtake blocked runs. Also block this run if no worker
+        // can take it. In that case, `unblock_runs` later makes the run ready without counting it against the group's capacity.
         let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
         if is_full || self.exceeds_rate(run, capacity.reserved)? || self.lacks_worker(run)? {
             return Ok(RunState::Pending(Blocked));
@@ -71,10 +71,11 @@ impl ApplyContext<'_> {
         Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
     }
 
-    /// Frees places in concurrency groups after a worker has left or been drained. A ready run gives up its place if no remaining worker
-    /// can execute the run.
+    /// Frees capacity in concurrency groups after a worker has left or been drained. A ready run gives up its place in its group if no
+    /// remaining worker can execute the run.
     pub(crate) fn free_capacity_of_worker(&mut self, session: &Session) -> Result<(), StorageFault> {
-        // Remember the requirements that another worker can meet, to avoid searching again for each run with the same requirements.
+        // `served` remembers the requirements for which a suitable worker was found. Later runs with the same requirements can then skip
+        // the search for a worker.
         let mut served = BTreeSet::new();
         for id in self.scan_run_ids(keys::Selective::all())? {
             let old = self.listed_run(id)?;
@@ -125,11 +126,11 @@ impl ApplyContext<'_> {
             reserved: before.reserved + after.2 - previous.2,
         };
         self.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
-        // Recheck the group if a run has left its list of blocked runs. The next run in the list may have a higher concurrency limit, and
-        // so be able to start.
+        // Recheck the group if a run was removed from the group's list of blocked runs. The next run in the list may have a higher
+        // concurrency limit, and so be able to start.
         let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
-        // Also recheck if a run has just been blocked. That run may be first in line, and have a higher concurrency limit than the other
-        // blocked runs. And if it is the group's first blocked run, it needs a rate limit timer.
+        // Also recheck the group if a run has just been blocked, for two reasons. The run may be first in line and have a higher
+        // concurrency limit than the other blocked runs. It may also be the group's first blocked run, which needs a rate limit timer.
         let may_fit = capacity.blocked > before.blocked
             && capacity.taken < u64::from(group.limit)
             && (before.blocked == 0 || !self.exceeds_rate(run, capacity.reserved)?);
@@ -176,7 +177,7 @@ impl ApplyContext<'_> {
             let mut new = old.clone();
             new.rate_timer = None;
             // A run without a suitable worker normally takes none of its group's capacity. The last run of this batch (`left == 0`) takes
-            // capacity anyway, so that its end unblocks the runs that this batch did not reach.
+            // capacity anyway. When that run ends, the freed capacity unblocks the runs that this batch did not reach.
             new.state = RunState::Pending(Ready);
             new.has_left_group = left > 0 && self.lacks_worker(&old)?;
             self.update_run(&old, &new)?;

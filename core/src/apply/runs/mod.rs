@@ -108,8 +108,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Applies the overlap policy to a run that an operator starts or retries. The task's other runs do not block this run while they are
-    /// waiting for upstream tasks.
+    /// Applies the overlap policy to a run that an operator starts or retries. Runs that are waiting for upstream tasks do not block the
+    /// operator's run.
     pub(crate) fn manual_run_state(
         &mut self,
         id: TaskId,
@@ -235,8 +235,8 @@ impl ApplyContext<'_> {
     }
 
     /// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run is deleted each time a run ends. If the
-    /// limits were lowered, each call deletes only a part of the excess. The run that has just ended, the task's current runs and recently
-    /// retried runs are kept even beyond the limits.
+    /// limits were lowered, each call deletes only a part of the excess. Some runs are kept regardless of the limits: the run that has just
+    /// ended, the task's newest ended runs (`TaskStatus::current`), and recently retried runs.
     fn prune_ended_runs(&mut self, status: &mut TaskStatus, ended: RunId) -> Result<(), StorageFault> {
         let retention = status.policy.retention;
         let retried_since = self.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
@@ -346,8 +346,9 @@ impl ApplyContext<'_> {
         self.record_outcome_without_run(task, status, (range.first, range.last, range.count), OccurrenceOutcome::Missed)
     }
 
-    /// Records occurrences that were skipped because a calendar excludes them. If they directly follow the skipped range in the newest
-    /// ledger line, that line is extended. The caller must store `status`.
+    /// Records occurrences that were skipped because a calendar excludes them. The newest ledger line may already cover the occurrences
+    /// just before these. If it names the same calendar, this function extends that line instead of adding a new one. The caller must store
+    /// `status`.
     pub(crate) fn record_calendar_skipped_occurrences(
         &mut self,
         task: TaskId,

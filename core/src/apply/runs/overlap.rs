@@ -1,8 +1,10 @@
 //! Decides which runs of a task wait for each other, by overlap policy and origin ([`crate::run::origin`]).
 //!
 //! Backfill runs *yield*, which means that they let other runs go first. All other runs are *regular*. Backfill runs normally execute one
-//! at a time, and the active backfill run has the task's *turn*. That is the only backfill run for which a regular run waits. If a backfill
-//! starts all its runs at once, they take no turn, so nothing waits for them. If a method changes `status`, the caller must store it.
+//! at a time, and the active backfill run has the task's *turn*. A regular run waits for a backfill run only if the backfill run has the
+//! turn. If a backfill starts all its runs at once, none of them has the turn, so nothing waits for them.
+//!
+//! If a method in this module changes `status`, the caller must store it.
 
 use super::InitialRunState;
 use super::retry::insert_sorted;
@@ -49,8 +51,8 @@ impl ApplyContext<'_> {
         Ok(!matches!(state(turn)?, RunState::Pending(Delayed { .. } | Needing { .. })))
     }
 
-    /// Whether a catch-up run must wait even though the task allows overlapping runs. It must wait for other catch-up runs, and for an
-    /// active backfill run.
+    /// Whether a catch-up run must wait even though the task allows overlapping runs. Returns `true` if the task has another live catch-up
+    /// run or an active backfill run.
     fn has_obstacle_to_catch_up(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
         for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
             let run = self.listed_run(RunId::new(task, number))?;

@@ -14,8 +14,8 @@ use crate::tables::codec::{Kind, encode};
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
 use crate::time::Timestamp;
 
-/// Retries or dismisses a batch of a queue's failed jobs, oldest first. Once no failed job is left, it closes the queue's problems. For a
-/// retry, the reply counts only the jobs that run again. A retry that finds no failed job leaves the problems open.
+/// Retries or dismisses a batch of a queue's failed jobs, oldest first. Closes the queue's problems once no failed job is left. As an
+/// exception, a retry that finds no failed job at all leaves the problems open. For a retry, the reply counts only the jobs that run again.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,

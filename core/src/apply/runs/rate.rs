@@ -20,8 +20,8 @@ impl ApplyContext<'_> {
             return Ok(Some(self.now()));
         };
         if self.time_unconfirmed {
-            // Postpone the run while the leader's clock is unconfirmed. Otherwise the run's start would be logged with an outdated time,
-            // and would stop counting against the rate limit too early.
+            // Postpone the run while the leader's clock is unconfirmed. If the run started now, its start would be logged with an outdated
+            // time, and would stop counting against the rate limit too early.
             return Ok(Some(self.now().plus_millis(1)));
         }
         let mut log: StartLog = self.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();

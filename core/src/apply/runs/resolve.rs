@@ -49,7 +49,8 @@ pub(crate) fn resolve_lost_run(
             } else if new.child.is_some() {
                 ctx.state_for_new_child(&status, &new)?
             } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
-                // Pass through the delayed state, because that frees the run's place in its old concurrency group.
+                // The run's concurrency group has changed. Mark the run as delayed until now, because entering the delayed state frees its
+                // place in the old group.
                 RunState::Pending(Delayed { until: ctx.now() })
             } else if old.state.uses_capacity() {
                 // The run keeps its place in its concurrency group.

@@ -27,7 +27,7 @@ pub(crate) fn set(
     // changing a calendar may change which occurrences these runs need.
     ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
     if spec.source.is_some() {
-        // Record a successful fetch, because the leader read the source just before it proposed this command.
+        // Record a successful fetch, because the leader fetched the calendar's source just before proposing this command.
         let status = SourceStatus::after_success(ctx.now());
         ctx.put(&Key::SourceStatus(namespace, name), &status);
     } else if old.is_some_and(|old| old.spec.source.is_some()) {
@@ -56,7 +56,7 @@ pub(crate) fn delete(
     Ok(Reply::Done)
 }
 
-/// Records an attempt to read the source of a calendar. The calendar stays as it is, and so does its generation.
+/// Records an attempt to read the source of a calendar. Neither the calendar nor its generation changes.
 pub(crate) fn record_source_fetch_attempt(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,

@@ -30,8 +30,8 @@ pub(crate) fn fire_due_tasks(
                 fire_task(ctx, leader_since, item, &old, &mut runs)?;
                 closed = closed.saturating_add(item.closed.as_ref().map_or(0, |closed| closed.count));
             }
-            // Skip the item, because the task has changed since the leader planned it, or because the command is a duplicate. The leader's
-            // ticker will plan again.
+            // Skip the item. Either the task has changed since the leader planned the item, or this command is a duplicate. The leader's
+            // ticker will plan the task again.
             Ok(_) | Err(HandlerError::Reject(_)) => refused += 1,
             Err(fault) => return Err(fault),
         }
@@ -85,8 +85,8 @@ fn fire_task(
     let mut status = old.clone();
     status.next = item.next;
     let mut followed = ctx.take_run_to_follow(id, &mut status)?;
-    // If the upstream run is a backfill, create a run even if the leader planned a miss. A backfill is never too late, but the leader's
-    // plan does not know that the upstream run is a backfill.
+    // If the upstream run is a backfill, create a run even if the leader planned to record the occurrence as missed. A backfill is never
+    // too late, but the leader made its plan without knowing that the upstream run is a backfill.
     let in_time = followed.as_ref().filter(|run| run.is_backfill()).map(|_| FireItem {
         runs: vec![item.cursor],
         missed: None,
@@ -97,8 +97,8 @@ fn fire_task(
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
         ctx.record_missed_occurrences(id, &mut status, missed)?;
         ctx.report_missed(id, &status, missed)?;
-        // Count a missed job as a failure in its queue, which makes it retryable. Skip this if it has a `fail_reason`, because a retry
-        // would start the job without its upstream inputs.
+        // Count a missed job as a failure in its queue, so that the job can be retried. Do not count a job that has a `fail_reason`,
+        // because a retry would start it without its upstream inputs.
         if status.job_queue().is_some() && status.fail_reason.is_none() {
             status.recent.failing_since.get_or_insert(ctx.now());
         }
@@ -144,10 +144,10 @@ fn fire_task(
     Ok(())
 }
 
-/// Returns the number of a run that has waited too long for a worker, so that the caller can skip new occurrences. This applies only to
-/// tasks that behave like cron jobs: their runs may overlap, and missed runs are skipped.
+/// Looks for a run that has waited too long for a worker, and returns its run number. The caller then skips new occurrences. This applies
+/// only to tasks that behave like cron jobs: their runs may overlap, and missed runs are skipped.
 ///
-/// Without this check, runs would pile up while their machine is down, and would all start together when it returns.
+/// Without this check, runs would pile up while their machine is down, and would all start together when the machine comes back.
 fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) -> Result<Option<u64>, HandlerError> {
     let is_like_cron = status.kind == ScheduleKind::Periodic
         && status.policy.task_overlap() == OverlapPolicy::Allow
@@ -172,9 +172,9 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
 
 /// Returns the reason to skip an occurrence, or `None` if it gets a run.
 ///
-/// The overlap policy can skip the occurrence only if `may_drop` is set. The caller sets it only if the task already had a run before this
-/// `Fire` command. So catch-up runs created by the same command wait for each other instead of being skipped, whatever the policy is.
-/// Occurrences that became due while there was no leader are not skipped for overlap either.
+/// The overlap policy can skip the occurrence only if `may_drop` is set. The caller sets `may_drop` only if the task already had a run
+/// before this `Fire` command. So if one command creates several catch-up runs, they wait for each other instead of being skipped, whatever
+/// the policy is. The overlap policy also never skips an occurrence that became due while there was no leader.
 fn reason_to_skip(
     status: &TaskStatus,
     origin: &RunOrigin,

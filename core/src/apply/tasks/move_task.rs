@@ -1,5 +1,5 @@
-//! Handles `Move`, which changes a task's start time. The leader computes the new schedule, and the command states which generation of the
-//! task it used.
+//! Handles `Move`, which changes a task's start time. The leader computes the new schedule in advance. The command carries that schedule
+//! and the task generation on which it is based.
 
 use super::submit::{queue_task, task_reply};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -22,8 +22,8 @@ pub(crate) fn move_task(
     let old = ctx.status(id)?;
     reject_if_task_ended(id, &old)?;
     require_generation(id, &old, generation)?;
-    // Check that the task's calendars still exist. They may have been deleted after the task ended and before a manual run made it active
-    // again.
+    // Check that the task's calendars still exist. One can be missing if the task ended, the calendar was then deleted, and a manual run
+    // made the task active again.
     ctx.require_calendars(&old.namespace, &old.bounds)?;
     let stored = ctx.task(id)?;
     let mut spec = stored.spec.clone();
@@ -37,8 +37,8 @@ pub(crate) fn move_task(
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-/// When a schedule is replaced, records its overdue occurrences as missed. Occurrences that have fired since the leader computed `due` are
-/// left out. The caller must store `status`.
+/// Records the old schedule's overdue occurrences as missed when a task gets a new schedule. Occurrences that have fired since the leader
+/// computed `due` are left out. The caller must store `status`.
 pub(crate) fn record_due_occurrences(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,

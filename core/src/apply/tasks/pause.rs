@@ -61,7 +61,7 @@ pub(crate) fn resume(
         if matches!(task.spec.schedule, Schedule::After { .. }) {
             // Nothing needs to be rescheduled, because the task kept waiting for its upstream tasks during the pause.
         } else if status.last_scheduled.is_none() || status.kind != ScheduleKind::OneShot {
-            // Queue the task again. This also applies to a task with the schedule `now`, if it was paused before it could run.
+            // Queue the task again. This includes a task with the schedule `now` that was paused before it could run.
             queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
         }
         ctx.update_task_state(&mut status, None);

@@ -63,10 +63,11 @@ fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> R
     };
     match done {
         Ok(_) => Ok(()),
-        // These handlers validate before they change anything, so there is nothing to roll back.
+        // `dequeue_now` and `trigger_now` validate before they change anything, so there is nothing to roll back.
         Err(HandlerError::Reject(reject)) => {
             let Some(old) = ctx.find_status(id)? else {
-                // The failure cannot be recorded, because the task was deleted when its `Enqueue` operation was cleared from the spool.
+                // The task no longer exists, so the failure cannot be recorded. The task was deleted when its `Enqueue` operation was
+                // cleared from the spool.
                 return Ok(());
             };
             let mut status = old.clone();
@@ -146,8 +147,8 @@ impl ApplyContext<'_> {
             self.stop_waiting(id, &mut waiting)?;
         }
         if status.dependents > 0 {
-            // Release the downstream tasks as if this task had been dequeued. Even a spooled task can have downstream tasks, if they were
-            // updated to wait for it.
+            // Release the downstream tasks as if this task had been dequeued. Even a spooled task can have downstream tasks, because an
+            // update can make an existing task wait for it.
             waiting.state = TaskState::Terminated;
             self.release_dependents(id, &waiting)?;
         }

@@ -16,7 +16,7 @@ use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
 
-/// A [`Task`](crate::task::Task) with references in place of copies. It has the same fields in the same order, so it is encoded the same.
+/// A borrowed version of [`Task`](crate::task::Task). It has the same fields in the same order, so both types encode to the same bytes.
 #[derive(Serialize)]
 struct NewTask<'a> {
     spec: &'a TaskSpec,
@@ -92,12 +92,13 @@ pub(crate) fn queue_task(
         && schedule.is_periodic()
         && (at..=ctx.now()).contains(&last)
     {
-        // The occurrence in `next` has already fired, after the leader computed `next` for this command. Setting `GaveUp` makes the ticker
-        // search for the following occurrence at once.
+        // `next` is outdated: its occurrence fired after the leader had prepared this command. Setting `GaveUp` makes the ticker search for
+        // the following occurrence at once.
         status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last };
     }
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
-        // The task has used up its `count` limit. Changing the start time does not reset the number of occurrences.
+        // The task has already had as many occurrences as its `count` limit allows. Earlier occurrences still count after the start time
+        // has changed.
         status.next = NextRun::Never;
     }
     // Create the run at once, unless the task was paused while it was in the spool. In that case, `resume` creates the run.

@@ -1,11 +1,11 @@
 //! Unique tasks are tasks with the policy [`IfExists`], which deduplicates submissions by name.
 //!
-//! At most two unfinished tasks share a name: a task that has started, and its *successor*, which waits for it to end. A further submission
-//! is merged into the task that has not started. The name refers to the newest task. If an operator retries an ended task, these ordering
-//! rules do not apply to that task.
+//! At most two unfinished tasks share a name: a task that has started, and its *successor*, which waits for the started task to end. A
+//! further submission is merged into the task that has not started. Looking up the shared name returns the newest task. If an operator
+//! retries an ended task, these ordering rules do not apply to that task.
 //!
-//! A unique task never takes over the name of a non-unique task. Otherwise, reapplying a task file could run a one-time task, such as a
-//! migration, again.
+//! A unique task never takes over the name of a non-unique task. Without this rule, reapplying a task file could repeat a one-time task,
+//! such as a migration.
 
 use super::move_task::reschedule;
 use super::submit::task_reply;
@@ -25,8 +25,8 @@ fn unique_tasks_key(spec: &TaskSpec) -> Key<'_> {
 }
 
 impl ApplyContext<'_> {
-    /// Registers the name of a new task. If the submission is instead merged into a waiting task with the same name, this returns the reply
-    /// for that task.
+    /// Registers the name of a new task. If a waiting task has the same name and the submission is merged into that task, returns the reply
+    /// for the waiting task instead.
     pub(crate) fn claim_name(
         &mut self,
         id: TaskId,
@@ -103,7 +103,7 @@ impl ApplyContext<'_> {
                 (new.scheduled_at, new.state) = match (until, run.state) {
                     (Some(until), _) => (until, RunState::Pending(Delayed { until })),
                     (None, RunState::Pending(Delayed { .. })) => (self.now(), self.state_for_due_run(&status, &run)?),
-                    // The run keeps its place in the queue. Otherwise frequent resubmissions of the task could postpone the run forever.
+                    // The run keeps its place in the queue, so that frequent resubmissions of the task cannot postpone the run forever.
                     (None, state) => (run.scheduled_at, state),
                 };
                 self.update_run(&run, &new)?;
@@ -128,8 +128,8 @@ impl ApplyContext<'_> {
         Ok(status.policy.if_exists.is_some() && self.unique_tasks(&self.unique_spec(id)?)?.get(1) == Some(&id))
     }
 
-    /// Removes an ended unique task from the list of tasks that share its name. If another task with that name was waiting for it, that
-    /// task may now run.
+    /// Removes an ended unique task from the list of tasks that share its name. If a successor with the same name was waiting for the ended
+    /// task, the successor may now run.
     pub(crate) fn leave_unique_tasks(&mut self, id: TaskId) -> Result<(), StorageFault> {
         let spec = self.unique_spec(id)?;
         let other = match self.unique_tasks(&spec)?[..] {

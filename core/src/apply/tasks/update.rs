@@ -129,7 +129,7 @@ fn check_update(
     ctx.require_calendars(&spec.namespace, &spec.bounds)
 }
 
-/// Returns the upstream tasks and the required outcome of the new schedule, if the schedule changes.
+/// If the update sets a new schedule, returns the upstream tasks that this schedule waits for, and the outcome that they must have.
 fn resolve_new_upstreams(
     ctx: &ApplyContext<'_>,
     id: TaskId,

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 /// A session that is closing can be reopened too. The worker then continues with the attempts that the cluster has not taken back yet.
 ///
 /// Rejects a journal that contradicts what the session has recorded, because such a journal was restored or copied. If the worker has a new
-/// journal, the old session stays until its leases expire, because its processes may still run.
+/// journal, the old session stays until its leases expire, because the old session's processes may still be running.
 pub(crate) fn open(
     ctx: &mut ApplyContext<'_>,
     mut session: Session,
@@ -84,8 +84,8 @@ pub(crate) fn open(
     Ok(Reply::Session { id, opened_at_position, dispositions })
 }
 
-/// Lets a reconnecting worker continue a job's attempt although the attempt's lease has expired. This is possible only if the run is still
-/// waiting for its next attempt. This way, a worker that was disconnected neither repeats its work nor loses its results.
+/// Lets a reconnecting worker continue a job's attempt, even though the attempt's lease has expired. This way, the worker does not repeat
+/// its work or lose its results. This is possible only while the run is still waiting for its next attempt.
 fn resume_lost_attempt(
     ctx: &mut ApplyContext<'_>,
     run: &mut Run,
@@ -104,8 +104,8 @@ fn resume_lost_attempt(
             ctx.state_for_due_run(&ctx.status(run.id.task)?, run)? == RunState::Pending(Ready)
         }
         RunState::Pending(Ready) => true,
-        // A blocked run may resume unless it has a concurrency limit. A rate limit does not matter here, because it has already counted the
-        // start of this attempt.
+        // A blocked run may resume unless it has a concurrency limit. A rate limit does not matter here, because this attempt's start was
+        // already counted against that limit.
         RunState::Pending(Blocked) => !run.has_concurrency_limit(),
         _ => false,
     };
@@ -127,9 +127,9 @@ fn resume_lost_attempt(
 /// Chooses the worker name for a session. A caller can take a name that is in use only if the caller has the rights of the name's current
 /// holder.
 ///
-/// If the name is not available, a temporary worker gets a suffix added to its name, so that a caller cannot lock out another caller's
-/// worker by taking its name first. A permanent worker is rejected instead, because drains and per-worker runs identify that worker by
-/// name.
+/// If the name is not available, a temporary worker gets a suffix added to its name. Otherwise, one caller could lock out another caller's
+/// worker by taking its name first. A permanent worker cannot be renamed like this, because drains and per-worker runs refer to it by name.
+/// It is rejected if its name is not available.
 fn claim_name(ctx: &ApplyContext<'_>, session: &mut Session) -> Result<(), HandlerError> {
     if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
         let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
@@ -155,7 +155,7 @@ fn is_name_free(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFau
     Ok(holder.is_none_or(|holder| ctx.caller.can_resume_session(&holder)))
 }
 
-/// Checks that the journal of a reconnecting worker continues the journal that is recorded in its existing session, `live`.
+/// Checks that a reconnecting worker's journal is a continuation of the journal last recorded in `live`, the worker's existing session.
 fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<(), Rejection> {
     let other = |problem: String| Err(Rejection::OtherJournal { worker: opening.worker.clone(), problem });
     match (live.position, opening.position) {
@@ -211,8 +211,8 @@ pub(crate) fn abandon(ctx: &mut ApplyContext<'_>, id: SessionId) -> Result<Reply
     end_leases(ctx, id, load_session(ctx, id)?, ctx.now(), u64::MAX)
 }
 
-/// Ends the leases that have expired while the worker was silent, which are those shorter than `silent_ms`. The worker's last contact was
-/// at `since`.
+/// Ends the expired leases of a silent worker. The worker was last heard from at `since`, and has been silent for `silent_ms`. Every lease
+/// shorter than `silent_ms` has expired.
 fn end_leases(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -246,13 +246,15 @@ fn end_leases(
     }
     session.silence = Some(silence);
     let stays = close_or_remove(ctx, id, session)?;
-    // Another command is needed if runs remain to be examined, or if an earlier command skipped a lease that has expired since.
+    // Another command is needed in two cases: some runs have not been examined yet, or a lease has expired since an earlier command
+    // examined it.
     let more = stays && (silence.resume.is_some() || silence.next_ms <= silence.ms);
     Ok(Reply::Count { count, more })
 }
 
-/// Closes a session at its worker's request. Takes back the runs that were assigned while the worker was leaving, a limited number per
-/// command. If the worker has `kept` some runs, the session stays until the worker reconnects or the leases of these runs expire.
+/// Closes a session at its worker's request. The cluster takes back any runs that it assigned while the worker was shutting down. One
+/// command takes back only a limited number of runs. `kept` lists the runs that continue without the worker. If there are any, the session
+/// stays until the worker reconnects or the leases of these runs expire.
 ///
 /// If the session was reopened after the worker left, the request is outdated, and the session stays open.
 pub(crate) fn close(
@@ -298,7 +300,8 @@ fn held_run(ctx: &ApplyContext<'_>, id: RunId) -> Result<(Run, AttemptToken), St
     held.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
-/// Deletes a session without runs. A session with runs is marked as closing instead. Returns whether the session stays.
+/// Deletes the session if it holds no runs. If it still holds runs, marks the session as closing instead. Returns whether the session still
+/// exists.
 fn close_or_remove(ctx: &mut ApplyContext<'_>, id: SessionId, mut session: Session) -> Result<bool, StorageFault> {
     let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {

@@ -10,8 +10,8 @@ use crate::limits;
 use crate::tables::{Key, keys};
 use crate::workers::session::{AbsentWorker, DrainedWorker, JournalPosition, Session};
 
-/// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
-/// Draining a drained worker changes nothing.
+/// Drains a worker: it gets no new runs, but finishes its current ones. This state is stored under the worker's name, so the worker stays
+/// drained when it reconnects. Draining a drained worker changes nothing.
 pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Result<Reply, HandlerError> {
     if is_drained(ctx, worker)? {
         return Ok(Reply::Done);
@@ -41,8 +41,8 @@ pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Res
     Ok(Reply::Done)
 }
 
-/// Ends a drain, so that the worker gets new runs again. Drains are stored by name, so this also affects any other worker that takes the
-/// name.
+/// Ends a drain, so that the worker gets new runs again. Drains are stored by worker name, so a later worker with the same name is not
+/// drained either.
 pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
     if !is_drained(ctx, worker)? {
         require_worker(ctx, worker)?;
@@ -115,8 +115,9 @@ fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerErr
     }
 }
 
-/// Loads the session that sent a report, and updates its journal position. A position below the stored position is valid, because reports
-/// can arrive out of order. A position with the same length but a different hash is rejected.
+/// Loads the session that sent a report, and updates its journal position. A position consists of the journal's length and hash. The
+/// reported length may be less than the stored length, because reports can arrive out of order. If the lengths are equal but the hashes
+/// differ, the report is rejected.
 pub(crate) fn update_reporting_session(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -138,7 +139,7 @@ pub(crate) fn update_reporting_session(
     Ok(session)
 }
 
-/// Checks that a journal can have grown from `known` to `reported`.
+/// Checks that a journal could have reached the position `reported` by appending records after the position `known`.
 pub(crate) fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
     if reported.length < known.length {
         return Err(format!("has {} records, but had {} before", reported.length, known.length));

@@ -258,7 +258,7 @@ impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
     }
 }
 
-/// Returns an upper bound for a prefix scan. It sorts after every key that has this prefix, and before every later key.
+/// Returns the exclusive upper bound for a scan of all keys that start with `prefix`. For example, the bound for the prefix `ab` is `ac`.
 pub(super) fn end_of_prefix(mut prefix: Vec<u8>) -> Vec<u8> {
     while let Some(last) = prefix.pop() {
         if last < u8::MAX {

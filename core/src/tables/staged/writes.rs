@@ -11,22 +11,22 @@ pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 
 #[derive(Default)]
 pub(super) struct Writes {
-    /// The writes, oldest first. An element becomes `None` once a later write to the same key has replaced it and can no longer be rolled
-    /// back.
+    /// The writes, oldest first. If a key is written twice, the older entry is set to `None`. This happens only once the newer write can no
+    /// longer be rolled back.
     log: Vec<Option<Write>>,
     /// Length of `log` at the last [`savepoint`](Self::savepoint).
     kept: usize,
     index: RefCell<NewestWriteIndex>,
 }
 
-/// Finds the position of each key's newest write in the log.
+/// An index that maps each key to the position of its newest write in `Writes::log`.
 #[derive(Default)]
 struct NewestWriteIndex {
     /// Number of writes that the index covers.
     len: usize,
     newest: BTreeMap<InlineKey, usize>,
-    /// Pairs of positions in `Writes::log`. Each pair holds a write, and the older write that it replaces because both have the same key.
-    /// The pairs are sorted by the newer write.
+    /// Records which writes have replaced an older write to the same key. Each pair holds two positions in `Writes::log`: the newer write,
+    /// then the older write. The pairs are sorted by the newer write.
     replacements: Vec<(usize, usize)>,
 }
 
@@ -62,8 +62,8 @@ impl Writes {
         index
     }
 
-    /// Makes the writes so far final, so that a rollback keeps them. Also frees each write that the index lists as replaced by a newer
-    /// write.
+    /// Marks all existing writes as final, so that a rollback keeps them. Also frees old writes if the index shows that newer writes have
+    /// replaced them.
     ///
     /// At most two versions of a record remain in the log. This is because a record is read before it is rewritten, and each read brings
     /// the index up to date.

@@ -46,7 +46,7 @@ serve! {
 
     async fn report(&self, request: Request<ReportRequest>) -> RpcResult<ReportReply> {
         let (api, call) = self.split(request)?;
-        // Only nodes may report. Otherwise any user with a token could forge lines of the audit log.
+        // Only nodes may call `Report`. Without this check, any user with a token could forge lines of the audit log.
         if !matches!(api.caller.principal, Principal::Key { .. }) {
             let problem = "only nodes report, which have the cluster key".to_owned();
             return Err(status::from_reject(&Rejection::Denied { problem }));

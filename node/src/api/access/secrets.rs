@@ -33,7 +33,8 @@ pub(in crate::api) fn namespace_or_default(name: String) -> String {
 }
 
 pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<SetSecretReply, ApiError> {
-    // Take the value out before the request is hashed: the hash is stored, and would help to guess the value.
+    // Remove the secret's value before the request is hashed. The hash is stored, so an attacker could otherwise use it to check guesses of
+    // the value.
     let value = std::mem::take(&mut call.value);
     let context = api.take_request_key(&mut call)?;
     let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
@@ -42,8 +43,8 @@ pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<S
     }
     let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
     api.caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
-    // If the call names no hosts, the secret keeps its allowed hosts. They are read again on each try to store the secret, so that a
-    // concurrent change is not lost.
+    // If the call does not specify allowed hosts, the secret keeps its current list. Storing the secret may take several tries. Read the
+    // list again for each try, so that a concurrent change is not lost.
     let old_hosts = || {
         let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
         old.map_or(AllowList::ANY, |old: Secret| old.hosts)
@@ -115,7 +116,8 @@ impl NewSecret {
     /// Combines the request's hash with the secret's value. The value is first mixed with the cluster key, so that nobody without the key
     /// can use the hash to check a guessed value.
     fn content_hash(&self, key: &ClusterKey, request: u64) -> u64 {
-        // Version 0 is safe to use for hashing: real versions begin at 1, so no secret is encrypted with this derived key.
+        // Pass version 0, so that the derived key is safe to hash. Real versions of a secret begin at 1, so this key never encrypts a
+        // secret.
         let mixed = key.derive_secret_encryption_key(&self.value, &self.namespace, &self.name, 0);
         hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
     }

@@ -12,7 +12,7 @@
 //! Otherwise, losing the leader could lose the only copy of that key.
 //!
 //! With `revoke_tokens`, the rotation's first command revokes tokens, so that no token can be used to fetch the new key. Its last command
-//! revokes tokens again, because the old key can create new tokens until then.
+//! revokes tokens again, because anyone who has the old key could have created new tokens during the rotation.
 
 use crate::api::{ApiContext, CallerApi};
 use crate::leader::reencrypt_secrets;
@@ -131,8 +131,8 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
     })?)
 }
 
-/// Checks that a cluster key can be added. Normally the leader must hold the newest key. The exception is a newest key that fewer than a
-/// majority have stored (`is_safe` is false), because that key may be lost for good.
+/// Checks that a cluster key can be added. Normally the leader must hold the newest existing key. `is_safe` says whether a majority of
+/// nodes has stored that key. If not, the key may be lost for good, so the leader is not required to hold it.
 fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {

@@ -60,7 +60,7 @@ pub(crate) async fn check_cluster(
         let outcome = timeout(LEADER_TIMEOUT, leader.check(request)).await;
         if let Ok(Ok(reply)) = outcome {
             let reply = reply.into_inner();
-            // Add this node's findings about itself, because the leader does not know all of them.
+            // Add the findings about this node's own health, because the leader's reply may lack some of them.
             let own = health::examine_member(&health_snapshot::this_node(api));
             findings.0.extend(own.iter().map(health::Finding::for_check).filter(|own| !reply.findings.contains(own)));
             findings.0.extend(reply.findings);
@@ -108,7 +108,8 @@ impl Findings {
         self.0.push(finding);
     }
 
-    /// Adds a finding for each of the first `FINDINGS_PER_AREA_MAX` texts. If there are more texts, one extra finding gives their number.
+    /// Adds a finding for each of the first `FINDINGS_PER_AREA_MAX` texts. If there are more texts, one extra finding says how many were
+    /// left out.
     fn add_first(&mut self, severity: Severity, area: &str, texts: impl IntoIterator<Item = String>, advice: &str) {
         let mut texts = texts.into_iter();
         for text in texts.by_ref().take(FINDINGS_PER_AREA_MAX) {
@@ -139,8 +140,8 @@ async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
     Snapshot { quorum_error, is_overdue, ..snapshot }
 }
 
-/// Adds the cluster's health findings and its open problems to `findings`. A task's problem is only a warning and not an error, because an
-/// operator need not stop a cluster upgrade for it.
+/// Adds the cluster's health findings and its open problems to `findings`. Problems of tasks are reported as warnings rather than errors,
+/// because they are no reason to stop a cluster upgrade.
 fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findings: &mut Findings) {
     let faults = health::examine(snapshot);
     findings.0.extend(faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check));

@@ -14,10 +14,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time within which a new leader hears from every running member. It is twice the longest election timeout, and shorter than the time that
-/// clients wait for a reply.
+/// How long a new leader may need to hear from every running member. It is twice the longest election timeout, and shorter than the time
+/// that clients wait for a reply.
 const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to check whether all members have replied to a new leader. It equals the heartbeat interval.
+/// How often to check whether all members have replied to a new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Steps of a membership change.
@@ -45,8 +45,8 @@ pub(crate) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     let replica = &api.replica;
     wait_for_member_contact(api).await;
     let members = replica.members();
-    // Skip the role check during joint consensus. A replacement is then half done, so both the old and the new node are voters, and a
-    // repeated call must be able to complete it.
+    // Skip the role check during joint consensus. In that phase, a replacement is half done, and both the old and the new node are voters.
+    // A repeated call must still be able to complete the replacement.
     if let Change::Replace(nodes) = change
         && !replica.is_joint_consensus()
     {
@@ -67,8 +67,8 @@ pub(crate) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
         if matches!(change, Change::Replace(_)) {
-            // Add the new voter and remove the old node in a single change. If the call were interrupted between two separate steps, its
-            // retry would be rejected as if the operator had swapped the old and the new node.
+            // Add the new voter and remove the old node in a single change. With two separate steps, the call could be interrupted halfway.
+            // A retry would then be rejected, because it would look as if the operator had mixed up the old and the new node.
             return Ok(replica.replace_voters(voters).await?);
         }
         replica.change_voters(voters).await?;
@@ -94,7 +94,7 @@ pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
 fn is_new_leader(api: &ApiContext) -> bool {
     match api.leadership.term() {
         Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
-        // No leader duties are running. If Raft already names this node as leader, it was only just elected.
+        // This node is not running the leader's duties. If Raft nevertheless names this node as leader, the node was only just elected.
         None => {
             let role = api.role();
             role.leader.is_some_and(|leader| leader.node == api.replica.node())
@@ -128,7 +128,8 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
         Change::Replace(ReplaceMember { old, new }) => {
             check_can_vote(find_member(members, new)?)?;
             after.insert(NodeId(new));
-            // It is not an error if the old node is already gone. This call then repeats an earlier call whose reply was lost.
+            // It is not an error if the old node is already gone. In that case, this call is a retry of an earlier call whose reply was
+            // lost.
             if find_member(members, old).is_ok() {
                 after.remove(&NodeId(old));
                 leaves = Some(NodeId(old));
@@ -152,15 +153,15 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
     })
 }
 
-/// Checks that `old` is a voter and `new` is a learner. If the operator swapped the two arguments, the healthy node would be removed
-/// permanently.
+/// Checks that `old` is a voter and `new` is a learner. Without this check, an operator who swapped the two arguments would remove the
+/// healthy node permanently.
 fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) -> Result<(), Rejection> {
     let new = find_member(members, new)?;
     let old = match find_member(members, old) {
         Ok(old) if old.node != new.node => old,
         Err(unknown) if !new.voter => return Err(unknown),
-        // Two cases remain. Either the old node is gone and the new node is a voter, so this call repeats a completed replacement. Or both
-        // ids are equal, which `plan_change` rejects later.
+        // Two cases remain. If the old node is gone and the new node is a voter, this call repeats a completed replacement. If both ids are
+        // equal, `plan_change` rejects the call later.
         _ => return Ok(()),
     };
     let (leaves, votes) = (&old.name, &new.name);

@@ -29,8 +29,8 @@ use tonic::{Request, Status};
 
 /// The gRPC metadata keys that carry the caller's token and address. They are copied into forwarded calls.
 const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
-/// Timeout for the leader's reply, and for a quorum to confirm a read. It is short, so that after a timeout this node can still reply in
-/// time from its own state.
+/// How long to wait for the leader's reply, or for a quorum to confirm a read. The wait is short, so that this node still has time to reply
+/// from its own state if the wait fails.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns a client for the leader. Returns `None` if no other node is known to be the leader, or if this call was already forwarded.
@@ -65,7 +65,8 @@ pub(crate) async fn status(api: &CallerApi, metadata: &MetadataMap) -> Result<St
                 return Ok(add_local_node_data(api, reply.into_inner()));
             }
         }
-        // If another node forwarded the call to this follower, skip the quorum check, because that node wants this follower's own view.
+        // If another node forwarded the call to this follower, skip the quorum check, because the forwarding node wants this follower's own
+        // view.
         is_for_client = !is_forwarded(metadata) || api.is_leading();
         confirmed = is_for_client && quorum_confirms_read(api).await;
         wait_for_member_contact(api).await;
@@ -96,8 +97,8 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
         node.zone_data = api.zones.version().to_string();
     }
     let own = health::examine_member(&health_snapshot::this_node(api));
-    // If no quorum confirmed the reply, add the missing quorum to its problems. This is needed because a node that has just lost the
-    // leadership sends an unconfirmed reply that lists no problem.
+    // If no quorum confirmed the reply, make sure that the reply lists the missing quorum as a problem. This is needed because a node that
+    // has just lost leadership sends an unconfirmed reply without listing any problem.
     let quorum =
         health::examine_quorum(&Snapshot { quorum_error: problems::quorum_error(&reply), ..Snapshot::default() });
     for problem in own.iter().chain(&quorum).filter_map(Finding::for_status) {

@@ -22,7 +22,7 @@ use std::cmp::Reverse;
 
 /// Maximum number of listed problems of each kind.
 const LISTED_PER_KIND_MAX: usize = 100;
-/// If the caller may see only some tasks, at most this many problems are scanned per kind and namespace.
+/// Maximum number of problems to scan per kind and namespace, for a caller who may see only some tasks.
 const FILTERED_PER_KIND_MAX: usize = 1000;
 
 /// Returns the open problems that the caller may see, and the number of problems that were omitted because of `LISTED_PER_KIND_MAX`.
@@ -60,7 +60,7 @@ pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
 }
 
 /// Whether to hide a stored cluster alarm because the current health findings replace it. The leader detects every fault itself, so it
-/// always hides such alarms. Any other node detects fewer faults, so it hides an alarm only if it has the same finding.
+/// always hides such alarms. Any other node detects fewer faults, so it hides an alarm only if its own findings include the same fault.
 pub(crate) fn is_superseded(api: &ApiContext, problem: &Problem, findings: &[Finding]) -> bool {
     problem.id.kind == ProblemKind::Cluster
         && (api.leadership.term().is_some() || findings.iter().any(|finding| finding.id() == problem.id))

@@ -54,8 +54,9 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     for (node, fault) in worker_faults(api) {
         let named = || Worker { name: fault.worker.clone(), node: Some(node), ..Worker::default() };
         let worker = found.entry(fault.worker.clone()).or_insert_with(named);
-        // Skip the fault if the name belongs to a healthy worker on another node. A connected worker is not shown as faulty, because it may
-        // still report finished runs even if it could not write its journal.
+        // The entry was found by name, so it may belong to a healthy worker on another node. Do not attach the fault to such a worker. If
+        // the faulty worker is connected, leave its state as `Connected`: a worker that cannot write its journal may still report finished
+        // runs.
         if worker.node != Some(node) && worker.state() != WorkerState::Gone {
             continue;
         }

@@ -1,7 +1,7 @@
-//! `Apply`: creates a task, changes it, or leaves it alone. Files, `PUT`, `PATCH` and the dashboard's editor all use this call.
+//! `Apply`: creates a task, changes it, or leaves it alone. Task files, `PUT`, `PATCH` and the dashboard's editor all use this call.
 //!
-//! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
-//! of the tables that is thrown away, so it rejects what the real call rejects.
+//! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a
+//! temporary copy of the tables, so it fails in the same cases as the real call.
 
 use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, apply_to_staged_tables, key_reused_error, load_task};
 use super::{definitions, submit, warnings};
@@ -148,8 +148,8 @@ async fn load_requested_and_stored_task(
     Ok((wanted, stored))
 }
 
-/// Returns the stored task to change. Rejects a request that would create a unique task (a task with the `if_exists` policy). A unique task
-/// is forgotten after it ends, so applying the same file again would run the task again.
+/// Returns the stored task that the request changes, if any. Rejects a request that would create a unique task (a task with the `if_exists`
+/// policy). The cluster forgets such a task after it ends, so applying the same task file a second time would run the task again.
 fn exclude_unique_tasks(
     call: &ApplyRequest,
     wanted: &TaskSpec,
@@ -187,8 +187,8 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Re
     .into())
 }
 
-/// Whether the stored task has ended, but its new definition (`wanted`) follows each run of an upstream task that can still run. Always
-/// false for a terminated task.
+/// Whether the stored task has ended, but has an upstream task that can still run. Upstream tasks count only if the new definition
+/// (`wanted`) lists them in an `after_each` schedule. Always false for a terminated task.
 fn has_ended_but_has_live_parents(
     stored: &TaskSnapshot,
     wanted: &TaskSpec,
@@ -212,7 +212,7 @@ fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
     call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
 }
 
-/// Removes from the schedule the upstream tasks that do not exist yet, because a dry run only simulated creating them.
+/// Removes an upstream task from the schedule if a dry run has only simulated creating it. Such a task does not exist yet.
 fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
     if let Schedule::After { parents, .. } = &mut spec.schedule {
         parents.retain(|parent| !is_created_before(call, parent));
@@ -235,8 +235,9 @@ async fn submit_command(
     Ok(api.compute(work).await??)
 }
 
-/// Returns the `Update` command for a task, and the names of the parts that change. It returns a command even if nothing changes, so that
-/// the reply is stored under the request key. Otherwise a repeated request could undo changes that other callers made meanwhile.
+/// Returns the `Update` command for a task, and the names of the parts that change. A command is returned even if nothing changes, so that
+/// the reply is stored under the request key. Without a stored reply, a repeated request could undo changes that other callers made
+/// meanwhile.
 async fn update_command(
     api: &CallerApi,
     context: &RequestContext,

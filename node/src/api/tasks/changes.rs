@@ -101,7 +101,8 @@ pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) 
     run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
 }
 
-/// Sets the time of the replicated state back to the leader's time. The clocks of a majority of nodes must confirm the leader's time.
+/// Moves the time in the replicated state backwards, so that it matches the leader's clock. This works only if the clocks of a majority of
+/// nodes agree with the leader's clock.
 pub(crate) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) -> Result<ResetClockReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Some(to) = api.leadership.term().and_then(|term| term.rewind_target()) else {
@@ -194,8 +195,8 @@ pub(crate) async fn clear_spool(api: &CallerApi, mut call: ClearSpoolRequest) ->
     Ok(ClearSpoolReply { removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await? })
 }
 
-/// Proposes `command` repeatedly until its reply says that no work is left. Each step handles a limited number of records. Returns the
-/// total number of records handled. Only the first step carries the request key.
+/// Proposes `command` repeatedly until its reply says that no work is left, and returns the total number of records handled. Each proposal
+/// handles a limited number of records. Only the first proposal carries the request key.
 pub(crate) async fn propose_in_steps(
     api: &ApiContext,
     mut context: RequestContext,
@@ -224,8 +225,8 @@ pub(crate) struct TaskSnapshot {
 }
 
 impl TaskSnapshot {
-    /// Returns the occurrences that are already due, and that replacing the schedule would drop. `next` is the first run time of the new
-    /// schedule.
+    /// Returns the occurrences that are already due and would be dropped if the schedule were replaced. `next` is the first run time of the
+    /// new schedule.
     pub(crate) fn due_occurrences(&self, zones: &SystemZones, next: NextRun, now: Timestamp) -> Option<DueOccurrences> {
         let recurrence = compile_schedule(&self.task.spec, zones).ok()?;
         due_before_reschedule(&self.status, &mut Occurrences::new(&recurrence, &self.calendars), next, now)
@@ -319,7 +320,8 @@ fn build_move_command(
         }
     };
     task.spec.schedule = schedule.clone();
-    // Validate against empty defaults. If the task's own policy served as the defaults, its list entries would be added twice.
+    // Validate against empty defaults. If the task's own policy served as the defaults, each entry in the policy's lists would appear
+    // twice.
     validate::validate_task_spec(&task.spec, &Policy::default())?;
     let recurrence = compile_schedule(&task.spec, zones)?;
     // The task's state is not checked here, because `apply` rejects the command if the task has ended or changed meanwhile.

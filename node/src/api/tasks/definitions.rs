@@ -175,8 +175,8 @@ pub(crate) async fn list_revisions(
     Ok(v1::ListRevisionsReply { revisions })
 }
 
-/// Deletes a task's history in steps of bounded size. Only the first step uses the caller's request key. A repeated call gets the stored
-/// reply for that step, then continues where the original call stopped.
+/// Deletes a task's history in steps of bounded size. Only the first step uses the caller's request key. If the caller repeats the call,
+/// the first step returns its stored reply, and the later steps delete the remaining history.
 pub(crate) async fn delete_history(
     api: &CallerApi,
     mut call: DeleteHistoryRequest,
@@ -235,7 +235,7 @@ struct HistoryScan {
     /// Outcomes whose indexes remain to be scanned. The last element is scanned first.
     outcomes: Vec<RunOutcome>,
     before: Timestamp,
-    /// Key at which the scan continues, in the index for the last element of `outcomes`.
+    /// Key at which the scan of the current outcome's index continues. The current outcome is the last element of `outcomes`.
     from: Option<Vec<u8>>,
 }
 

@@ -212,7 +212,7 @@ fn to_submit_reply(
     }
 }
 
-/// Whether a wrong clock would change the first run time or reject the task.
+/// Whether a wrong clock could change the task's first run time, or cause the task to be rejected.
 fn depends_on_time(request: &SubmitRequest) -> bool {
     !matches!(schedule_form(request), None | Some(Form::Now(_) | Form::Manual(_)))
 }

@@ -133,8 +133,8 @@ impl IndexScan {
         }
     }
 
-    /// Returns the next entries of the name index that match the prefix, going through the namespaces in order. The first name in each
-    /// namespace is included even if it does not match, because the scan discovers a namespace by reading that name.
+    /// Returns the next entries in the name index that match the prefix, one namespace after another. The result also includes each
+    /// namespace's first entry, even if it does not match. The scan has to read that entry to learn which namespace comes next.
     fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         let (mut found, mut after) = (Vec::new(), after.to_vec());
         while found.len() < INDEX_PAGE_SIZE {
@@ -222,7 +222,8 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     states.iter().flat_map(of_state).collect()
 }
 
-/// Position in a list: the number of the index scan, and the last key that this scan has read.
+/// A position in a task list, which is read by a series of index scans. It holds the number of the current scan, and the last key that this
+/// scan has read.
 pub(crate) type Position = (usize, Vec<u8>);
 
 /// Decodes a cursor. An empty cursor means the start of the list.

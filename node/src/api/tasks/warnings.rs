@@ -1,8 +1,8 @@
 //! Warnings about a task whose runs or notifications would fail. The task is still accepted, because the cause can be fixed later, for
 //! example by setting a secret.
 //!
-//! [`advise`] adds the warnings that depend on workers and on the schedule. These warnings require a search, so a `Submit` call returns
-//! them only if the caller asks.
+//! [`advise`] adds the warnings that depend on workers and on the schedule. Computing these extra warnings requires a search, so a `Submit`
+//! call returns them only on request.
 
 use crate::keys::secrets::may_send_to;
 use crate::leader::alerts::notify::{Endpoint, check_relay};
@@ -21,8 +21,8 @@ use sched_core::text::truncate_for_message;
 use sched_core::{StorageFault, TaskId, Timestamp};
 use sched_proto::action::{Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_names, with_action_summary};
 
-/// Returns the warnings about a stored task. It also checks the namespace's rules, because they may have changed since the task was
-/// accepted.
+/// Returns the warnings about a stored task. Also checks the task against its namespace's rules, because the rules may have changed since
+/// the task was accepted.
 pub(crate) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
     let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
         return Ok(Vec::new());
@@ -112,7 +112,8 @@ fn check_next_run(shared: &SharedNodeState, view: &impl View, task: &Task, statu
     Some(format!("{next} is closed by calendar {calendar:?}; {open}. --on-closed before or after moves such a run"))
 }
 
-/// Returns a warning if the schedule skips some months or years because they lack the day that it names, such as the 31st.
+/// Returns a warning if the schedule names a day that some months or years do not have, such as the 31st. The schedule skips those months
+/// or years.
 fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
     let skipped = describe_skipped_months(&spec.schedule, spec.name.as_deref().unwrap_or_default(), &*shared.zones)?;
     let last_day = if matches!(spec.schedule, Schedule::Cron { .. }) { "L" } else { "BYMONTHDAY=-1" };
@@ -136,7 +137,7 @@ pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Opt
     })
 }
 
-/// Returns a warning as `Err` if this node cannot send notifications to the rule's address.
+/// Checks that this node can send notifications to the rule's address. If it cannot, the error holds the text of a warning.
 fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), String> {
     let Some(NotifyTarget::Address(address)) = rule.target() else {
         return Ok(());
@@ -161,8 +162,8 @@ fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> R
     Ok(warnings)
 }
 
-/// Returns a warning if the program name looks like a whole command line. That would not work, because programs are started without a
-/// shell.
+/// Returns a warning if the program name looks like a whole command line. A command line would not work as a program name, because programs
+/// are started without a shell.
 fn check_program(action: &Action) -> Option<String> {
     let program = match action {
         Action::Command(command) => command.argv.first()?,

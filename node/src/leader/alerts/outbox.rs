@@ -1,7 +1,7 @@
 //! Queue for outgoing requests: notifications, and monitoring pings about runs.
 //!
 //! Each namespace may use only a [share](crate::shared::shares) of the limits on waiting and in-flight requests. Cluster alarms are sent
-//! first and need no share. A request to a hanging host delays only other requests from the same namespace to the same host.
+//! first and need no share. If a request hangs, it delays only the requests that have the same namespace and the same host.
 
 use crate::shared::shares::{Permit, QuotaKey, Shares};
 use reqwest::Url;
@@ -26,8 +26,8 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Returns the route from a namespace to a URL. For a cluster alarm, `namespace` is empty. All mails count as one host, because they go
-    /// through the same relay.
+    /// Returns the route from a namespace to a URL. For a cluster alarm, `namespace` is empty. All mail addresses are treated as the same
+    /// host, because every mail goes through the same relay.
     pub(crate) fn new(namespace: &str, url: &str) -> Self {
         let origin = Url::parse(url).map(|url| url.origin().ascii_serialization());
         Self {
@@ -63,7 +63,8 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Adds a request. If its namespace has used up its share, drops and returns the oldest request of that namespace.
+    /// Queues a request. If the request's namespace has used up its share of the outbox, removes and returns that namespace's oldest
+    /// request.
     pub(crate) fn push(&mut self, route: Route, request: T) -> Option<T> {
         let line = self.lines.entry(route.namespace).or_default();
         let has_room = match route.namespace {
@@ -94,7 +95,7 @@ impl<T> Outbox<T> {
         Some((request, (self.hosts.take(host), permit)))
     }
 
-    /// Returns the requests that the in-flight limits currently allow, whether or not they are due.
+    /// Returns the requests that could be sent now without exceeding the in-flight limits, including requests that are not due yet.
     pub(crate) fn sendable(&self) -> impl Iterator<Item = &T> {
         let found = self.lines.keys().flat_map(|namespace| self.sendable_in(*namespace));
         found.map(|(_, request)| request)

@@ -26,7 +26,7 @@ const ALARM_DELAY: Duration = Duration::from_secs(30);
 /// Maximum number of attempts to tell a channel that the alarm is over. At one attempt per minute, this is an hour.
 const CLOSING_TRIES_MAX: u32 = 60;
 
-/// Checks for a quorum and sends an alarm while it is missing. Runs until the task is aborted.
+/// Checks for a quorum regularly, and sends an alarm while there is no quorum. Runs until the tokio task is aborted.
 pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     let mut closings = JoinSet::new();
     loop {

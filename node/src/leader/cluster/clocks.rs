@@ -1,9 +1,10 @@
-//! Compares leader time with the other voters' clocks.
+//! Compares leader time (the time that this node uses as the leader) with the other voters' clocks.
 //!
 //! Leader time slowly follows the median of the voters' clocks. No due task is started while leader time differs too much from the
 //! majority's time, or while the time in the replicated state is too far ahead. If a majority agrees on another time, this node tries to
 //! hand over leadership. If no majority agrees on any time (for example, one of three nodes is down and one is wrong), the leader hands
-//! over only if its clock is the one farther from the time in the replicated state. This keeps leadership from passing back and forth.
+//! over only if another voter's clock is closer than its own to the time in the replicated state. This keeps leadership from passing back
+//! and forth.
 //!
 //! Clocks may be set while nodes run: a machine without a battery boots with an arbitrary time, and NTP corrects it later. A single voter
 //! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, the leader sets the
@@ -28,22 +29,23 @@ use tokio::time::timeout;
 
 /// Interval between comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which a single voter checks its own clock.
+/// How often the leader checks its own clock if it is the only voter in the cluster.
 const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay between a term's first clock comparison and the next. If no majority replied, the leader then repeats the first comparison.
-/// Otherwise it compares its clock with all voters.
+/// Delay between the first and the second clock comparison of a term. The first comparison needs replies from only a majority of the
+/// voters. If it got them, the second comparison includes all voters. Otherwise the leader tries again to reach a majority.
 const FIRST_COMPARE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Delay before the leader retries a voter that did not reply to the first clock comparison of the term. It is short, because no due task
 /// starts until that comparison is complete.
 const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Timeout for a term's first clock comparison. It is needed because the set of voters may change while the leader waits for replies.
+/// Timeout for a term's first clock comparison. The set of voters may change during the comparison, so without a timeout the leader could
+/// keep waiting for nodes that are no longer voters.
 const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one voter's reply. A slower reply would give too imprecise a clock measurement.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Clock differences up to this value are attributed to network latency and are not corrected.
 const IGNORED_SKEW_MS_MAX: i64 = 5;
 
-/// The difference between one voter's clock and leader time, which is the time that this node uses as the leader.
+/// How far one voter's clock differs from the leader's time. This node is the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ClockSkew {
     /// Node id.
@@ -99,12 +101,13 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 COMPARE_INTERVAL
             }
             ClockCheckResult::StateAhead { ms } => {
-                // Do not hand over leadership, because the time in the replicated state would be ahead of any other leader's clock too.
+                // Do not hand over leadership, because that would not help. The time in the replicated state would also be ahead of the new
+                // leader's clock.
                 term.clock.set_confirmed(true);
                 term.state_ahead.store(true, Ordering::Relaxed);
                 suspend_starting_due_tasks(&term, "the state's time is ahead of the majority's clocks", ms);
-                // Set the state's time back only if all voters replied and agree. Otherwise wait until the clocks catch up or an operator
-                // resets the time.
+                // Set back the time in the replicated state only if all voters have replied and their clocks agree. Otherwise wait until
+                // the clocks catch up or an operator resets the time.
                 if !first && all_clocks_agree(&term, voters) {
                     rewind_clock(&term, ms).await;
                 }
@@ -149,8 +152,8 @@ fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
     known.len() + 1 == voters && !known.iter().any(ClockSkew::exceeds_limit)
 }
 
-/// Sets the replicated state's time back to leader time. Occurrences that were already started or skipped are not handled again, so no
-/// occurrence runs twice.
+/// Rewinds the time in the replicated state to match the leader's clock. Occurrences that were already started or skipped are not handled
+/// again, so no occurrence runs twice.
 async fn rewind_clock(term: &LeaderTerm, ms: i64) {
     let to = term.clock.now();
     tracing::warn!(ms, %to, term = term.number, "all voters' clocks were set back, setting back the state's time");
@@ -170,11 +173,13 @@ fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[
 async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
     let asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
-    // On a timeout, return the replies received so far. They may still be enough, if the set of voters has changed.
+    // On a timeout, return the replies received so far. Although there are fewer than `enough`, they may still form a majority, because the
+    // set of voters may have changed in the meantime.
     asked.take(enough).take_until(tokio::time::sleep(FIRST_COMPARE_TIMEOUT)).collect().await
 }
 
-/// Asks a voter for its clock until it replies. Each try looks up the voter's address again, in case it has changed.
+/// Asks a voter for its current time, and retries until the voter replies. Each try looks up the voter's address again, because the address
+/// may have changed.
 async fn measure_skew_with_retry(shared: &SharedNodeState, node: NodeId) -> ClockSkew {
     loop {
         let member = other_voters(shared).into_iter().find(|member| member.node == node);
@@ -224,7 +229,8 @@ impl ClockSkew {
 
 fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, first: bool) {
     term.clock.set_confirmed(true);
-    // Do not adjust leader time after a term's first comparison, because the second comparison follows almost immediately.
+    // Do not adjust leader time if this is the term's first clock comparison. The second comparison follows almost immediately, and can
+    // make the adjustment.
     if !first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
         term.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
@@ -242,8 +248,8 @@ fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
 }
 
 impl LeaderTerm {
-    /// Returns the current leader time, if the time in the replicated state can be set back to it. Two conditions must hold: the state's
-    /// time is too far ahead, and a majority of clocks agrees with leader time.
+    /// If the clock in the replicated state is too far ahead, returns the time to set it back to: the current leader time. This also
+    /// requires that a majority of the nodes' clocks agree with leader time. In all other cases, returns `None`.
     pub(crate) fn rewind_target(&self) -> Option<Timestamp> {
         self.state_ahead.load(Ordering::Relaxed).then(|| self.clock.now())
     }
@@ -267,7 +273,7 @@ async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockS
 pub(crate) async fn fetch_member_status(shared: &SharedNodeState, member: &Member) -> Option<(StatusReply, i64)> {
     let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
     let mut request = internal_request(shared, StatusRequest {});
-    // Mark the call as forwarded, so that the member answers itself instead of asking its leader.
+    // Mark the call as forwarded, so that the member replies with its own status instead of asking its leader.
     metadata::set_forwarded_for(request.metadata_mut(), shared.replica.node().0, 0);
     let sent = shared.clock.since_boot();
     let reply = timeout(ANSWER_TIMEOUT, client.status(request)).await.ok()?.ok()?.into_inner();
@@ -290,11 +296,12 @@ enum ClockCheckResult {
     Apart {
         ms: i64,
     },
-    /// No majority agrees on any time. `ms` is how far this node's clock is ahead of the clock that differs most from it.
+    /// No majority agrees on any time. `ms` is the largest difference between this node's clock and another clock. It is positive if this
+    /// node is ahead.
     ///
-    /// `make_way` tells this leader to hand over leadership. It is set if another voter's clock is closer to the timestamp in the
-    /// replicated state, which is the newest timestamp that a majority has confirmed. That does not prove which clock is right, but it
-    /// stops leadership from moving back and forth.
+    /// `make_way` tells this leader to hand over leadership. To decide this, the leader compares each clock with the time in the replicated
+    /// state, which is the newest time that a majority has confirmed. It hands over if another voter's clock is closer to that time than
+    /// its own clock. This comparison does not prove which clock is right, but it stops leadership from moving back and forth.
     Unsettled {
         ms: i64,
         make_way: bool,
@@ -305,8 +312,9 @@ enum ClockCheckResult {
     },
 }
 
-/// Evaluates the clocks of this node and of the voters that replied. If together they are not a majority, the result is `Unknown`. Leader
-/// time is accepted only if a majority of all voters is close to it, because two differing clocks alone do not show which is right.
+/// Evaluates the clocks of this node and of the voters that replied. Returns `Unknown` if these nodes do not form a majority. Leader time
+/// is accepted only if it is close to the clocks of a majority of all voters. A majority is needed because comparing just two clocks cannot
+/// show which clock is wrong.
 fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> ClockCheckResult {
     ahead_ms.push(0);
     if ahead_ms.len() <= voters / 2 {

@@ -54,8 +54,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// Rejects new work while too few voters have free disk space.
 ///
 /// # Errors
-/// Fails with a retryable error. A permanent error would tell the client that nothing was done, but the call may be a retry of an earlier
-/// call that did take effect.
+/// Fails with a retryable error. A permanent error would tell the client that its request had no effect. That could be wrong, because the
+/// client may be repeating a request that has already taken effect.
 pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejection> {
     let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
@@ -78,7 +78,8 @@ fn log_new_faults(term: &LeaderTerm, faulty: &BTreeMap<u64, WorkerFault>) {
     }
 }
 
-/// Polls the other members about their disks and workers. Only the disks of voters count.
+/// Asks the other members for the state of their disks and workers. When deciding whether enough nodes have free disk space, it counts only
+/// voters.
 async fn poll_members(term: &LeaderTerm) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, DiskCheckResult) {
     let this = term.replica.node();
     let members = term.replica.members();

@@ -38,7 +38,7 @@ struct MembershipState<'a> {
     leader: NodeId,
     /// Name and size of the StatefulSet, if they are known.
     set: Option<(&'a str, u64)>,
-    /// Whether an earlier leader has left a change of voters half done.
+    /// Whether an earlier leader began to change the set of voters, but did not finish.
     is_joint: bool,
 }
 
@@ -127,8 +127,8 @@ impl MembershipState<'_> {
 
     /// If the member `old` is lost, returns the new member that has taken over its name and address.
     ///
-    /// `old` counts as lost only if the node at its address rejects messages meant for `old`. Being unreachable is not enough, because that
-    /// information can be briefly out of date.
+    /// `old` counts as lost only if the node at its address rejects messages meant for `old`. It is not enough that `old` is marked as
+    /// unreachable, because that mark can be briefly out of date.
     fn find_replacement(&self, old: &Member) -> Option<&Member> {
         let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
         let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;

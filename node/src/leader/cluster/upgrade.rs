@@ -1,5 +1,5 @@
-//! Raises the cluster's feature level once all members support a higher level. This happens after a day, or earlier if an operator requests
-//! it. Until then, every member can be rolled back to the previous release.
+//! Raises the cluster's feature level once all members support a higher level. The leader first waits for a day, unless an operator
+//! requests the upgrade earlier. Until the level is raised, every member can be rolled back to the previous release.
 
 use crate::leader::{LeaderTerm, propose_one};
 use sched_core::Timestamp;

@@ -73,8 +73,8 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     if meta.restored_from.is_some() {
         return Ok(None);
     }
-    // Use the replicated state's time rather than the clock, because the state machine compares against that time. The state's time stands
-    // still while leader time is unconfirmed.
+    // Use the state machine's time instead of this node's clock, because the state machine makes its own comparisons with that time. The
+    // two can differ: the state machine's time stands still while the leader's clock is unconfirmed.
     let now = meta.now;
     let due = state::calendar_sources(view)?.into_iter().filter(|(.., status)| status.is_due(now));
     let first =

@@ -1,5 +1,5 @@
-//! The janitor applies the retention rules. It deletes ended runs and tasks that are too old, the oldest ended tasks if there are too many,
-//! and expired replies that were stored under request keys.
+//! The janitor applies the retention rules. It deletes ended runs and tasks once they are too old. If there are too many ended tasks, it
+//! deletes the oldest ones. It also deletes expired replies that were stored under request keys.
 //!
 //! Tasks are indexed by their next expiry, so a round reads only what has expired, however long the history is.
 
@@ -16,15 +16,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Pause after a round that has left nothing to delete.
+/// How long the janitor sleeps when there is nothing more to delete.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two rounds of deletion while there is more to delete. It gives priority to client calls.
 const DELAY_BETWEEN_RETENTION_BATCHES: Duration = Duration::from_millis(20);
-/// Interval between deletions of expired stored replies. Replies expire constantly, so deleting them in every round would waste log
+/// How often to delete the stored replies that have expired. Replies expire constantly, so deleting them in every round would waste log
 /// entries.
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of excess tasks deleted per round, unless a large backlog has built up. It is small because all calls wait while a deletion is
-/// applied.
+/// Number of excess tasks deleted per round, unless a large backlog has built up. The number is small because all calls wait while a
+/// deletion is applied.
 const TASKS_PER_SMALL_DELETION_BATCH: usize = 128;
 
 /// Applies the retention rules until the leader's term ends.
@@ -81,7 +81,7 @@ fn plan_retention_batch(
     Ok(has_work.then_some([expired, oldest]))
 }
 
-/// Returns the oldest ended tasks that must be deleted to stay within the setting `ended_tasks_max`. At most `limit` tasks are returned.
+/// Returns the oldest ended tasks that must be deleted to stay within the setting `keep_ended_tasks`. At most `limit` tasks are returned.
 fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, StorageFault> {
     let kept = Config::read(view)?.ended_tasks_max();
     let excess = state::read_counters_and_flags(view)?.ended_tasks.saturating_sub(kept);
@@ -89,8 +89,8 @@ fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
     let (mut from, to) = keys::EndedTask::until(now);
-    // Skip dequeued tasks that still have a running run, and delete newer tasks instead. The number of skipped tasks is bounded, because
-    // each occupies a worker slot.
+    // If a dequeued task still has a run in progress, skip the task and delete a newer task instead. The number of skipped tasks is
+    // bounded, because each such run occupies a worker slot.
     while tasks.len() < size {
         let page = view.scan(Table::Ended, &from, &to, size - tasks.len())?;
         let Some((last, _)) = page.last() else { break };

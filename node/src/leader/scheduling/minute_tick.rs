@@ -13,7 +13,7 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     let mut confirmed = shared.clock.watch_confirmed();
     loop {
         // Wait until a majority of clocks agrees with leader time, because log entries carry no usable timestamp before that. The wait
-        // cannot fail, because the sender lives as long as the clock.
+        // cannot fail, because the watch channel's sender lives as long as the clock.
         let _ = confirmed.wait_for(|yes| *yes).await;
         if let Err(e) = propose_one(&shared, Command::Beat).await {
             tracing::debug!(error = %e, "minute not recorded, retrying");

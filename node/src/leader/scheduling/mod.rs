@@ -1,4 +1,4 @@
-//! The leader's scheduling duties. They move tasks out of the spool, create runs, assign the runs to workers, and eventually delete them.
+//! The leader's scheduling duties: moving tasks out of the spool, creating runs, assigning runs to workers, and deleting old runs.
 
 pub(crate) mod calendar_sync;
 pub(crate) mod dispatcher;

@@ -1,7 +1,8 @@
 //! Recomputes run times after a change to the time zone data, or to a calendar that shifts a task's occurrences.
 //!
-//! Each leader records its zone data version in the state. A leader with newer data checks all tasks once. A leader with older data only
-//! records its version, so that the next leader with newer data checks again.
+//! Each leader records the version of its time zone data in the replicated state. If its data is newer than the version recorded before, it
+//! checks all tasks once. If its data is older, it checks nothing. It still records its version, so that the next leader with newer data
+//! checks again.
 
 use crate::leader::{LeaderTerm, propose_one, propose_until_complete};
 use crate::schedules::calendars::CalendarCache;
@@ -39,8 +40,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 { term.zones.refresh() } else { term.zones.version() };
         if own.version != meta.zone_data {
             if meta.zone_data.is_empty() {
-                // The recorded version is empty if the cluster's time was set back, so recompute all run times. It is also empty in a new
-                // cluster, which has no tasks yet.
+                // The stored version of the time zone data is cleared when the cluster's time is set back, so all run times must now be
+                // recomputed. The version is also empty in a new cluster, but a new cluster has no tasks to recompute.
                 recompute_run_times(&term, TaskSelection::All).await;
                 release_runs_delayed_by_clock_reset(&term).await;
             } else if own.version > meta.zone_data {
@@ -104,7 +105,7 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
     }
 }
 
-/// Makes delayed runs ready if their delay began before the clock was set back. Otherwise these runs would wait too long.
+/// Makes delayed runs ready if their delay began before the clock was set back. Without this step, such runs would wait too long.
 async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
@@ -189,8 +190,8 @@ fn recompute_page(
             continue;
         }
         if is_one_shot {
-            // If the task's creation time is now in the future, its delay was counted from a clock that was ahead. Restart the delay from
-            // now.
+            // A creation time in the future means that the clock was ahead when the task was created. The task's run time is then too late
+            // as well, so count its delay again from now.
             if let (Schedule::In { delay_ms }, NextRun::At(_)) = (&task.spec.schedule, status.next)
                 && task.created_at > now
             {

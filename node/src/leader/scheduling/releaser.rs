@@ -20,8 +20,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Limits on the index ranges read per round, and on the entries read per range. They are low because matching one run with its upstream
-/// occurrences can take a few hundred schedule searches, and releasing the run copies up to 64 KiB.
+/// Maximum number of index ranges read per round, and of entries read per range. Both limits are low, because each run can be expensive:
+/// finding its upstream occurrences can take a few hundred schedule searches, and releasing it copies up to 64 KiB.
 const RANGES_PER_ROUND_MAX: usize = 16;
 const ENTRIES_PER_RANGE_MAX: usize = 32;
 
@@ -51,8 +51,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     wake.request_scan(None, None);
     loop {
         wake.notify.notified().await;
-        // Take the ranges before opening a view of the tables, so that the view includes their changes. Ranges that are added later are
-        // handled in the next pass.
+        // Take the pending scan ranges before opening a view of the tables, so that the view includes the changes that triggered these
+        // scans. Ranges that are added later are handled in the next pass.
         let taken = std::mem::take(&mut *wake.ranges.lock());
         for ranges in Vec::from_iter(taken).chunks(RANGES_PER_ROUND_MAX) {
             let (view, zones, wanted) = (term.replica.view(), term.zones.clone(), ranges.to_vec());

@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// Maximum number of spooled operations released per step. Each operation may need a search for its task's next run time.
 const OPERATIONS_PER_STEP: u64 = 128;
 
-/// Releases the spool whenever it is not empty, until the term ends.
+/// Releases the operations in the spool, and then waits for more. Runs until the leader's term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut confirmed = term.clock.watch_confirmed();
     loop {
@@ -73,7 +73,8 @@ fn compute_run_time(
     id: TaskId,
     now: Timestamp,
 ) -> Result<(u64, NextRun), StorageFault> {
-    // An earlier operation in the spool may have deleted the task; `apply` reports that.
+    // An earlier operation in the spool may have deleted the task. In that case, return a placeholder and let `apply` report the missing
+    // task.
     let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
         return Ok((0, NextRun::Never));
     };

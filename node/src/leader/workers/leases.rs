@@ -82,8 +82,8 @@ async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
         None => term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
         Some(stays) => match stays.silence {
             Some(silence) => term.registry.schedule_next_expiry(session, stays.opened_at_position, silence),
-            // The worker has reopened the session. Restart the lease here too, because the new connection may have broken before it could
-            // do so.
+            // The worker has reopened the session. Normally its new connection restarts the lease. But that connection may have broken too
+            // early, so restart the lease here as well.
             None => term.registry.restart_lease(session, stays.opened_at_position),
         },
     }

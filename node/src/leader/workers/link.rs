@@ -1,4 +1,5 @@
-//! The leader's side of a worker connection. It sends messages to the worker, and receives the run output that it has requested.
+//! The leader's side of a worker connection. The leader uses it to send messages to the worker, and to fetch the output of runs from the
+//! worker.
 
 use crate::shared::shares::{Pool, QuotaKey};
 use parking_lot::Mutex;
@@ -16,11 +17,11 @@ use tonic::Status;
 const LINK_MESSAGES_MAX: usize = 4096;
 /// Maximum number of pending output requests per worker.
 const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
-/// Maximum number of requests per namespace that may wait at a worker for new output. The value keeps the total for all namespaces below
-/// the 64 requests that a worker handles concurrently.
+/// A request for output can wait at the worker until there is new output. This is the maximum number of such waiting requests per
+/// namespace. A worker handles 64 requests concurrently, and this value keeps the total for all namespaces below that limit.
 const WAITING_OUTPUT_REQUESTS_SHARE: usize = 24;
-/// How long the leader delays a request for new output that may not wait at the worker. This happens if the request's namespace already has
-/// `WAITING_OUTPUT_REQUESTS_SHARE` requests waiting there.
+/// A request for new output normally waits at the worker. If its namespace already has `WAITING_OUTPUT_REQUESTS_SHARE` requests waiting
+/// there, the leader delays the request by this long instead.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A worker connection.

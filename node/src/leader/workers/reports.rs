@@ -140,7 +140,8 @@ fn answer_report(
         // The session has ended, or the worker's access token is no longer valid. Send no reply, because the worker will open a new session
         // and resend the report.
         (_, Err(ProposeError::Reject(Rejection::NoSession { .. } | Rejection::Unauthenticated { .. }))) => {}
-        // Tell the worker that the rejected report was recorded. Otherwise the worker would resend it forever.
+        // Acknowledge the report as recorded even though it was rejected. Without the acknowledgement, the worker would resend the report
+        // forever.
         (_, Err(e)) => {
             shared.counters.reports_refused.add(1);
             tracing::error!(%run, attempt = %token, session = %report.session, error = %e, "report refused");

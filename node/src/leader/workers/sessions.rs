@@ -1,7 +1,8 @@
-//! The leader's side of worker streams. A Hello opens a session; then reports come in and runs go out.
+//! The leader's side of worker streams. A worker opens a session by sending `Hello`. After that, the worker sends reports and the leader
+//! sends runs.
 //!
-//! Every request from a worker is proposed under the worker's access token. `apply` decides which names, queues and labels the token
-//! allows. If the token is revoked, `apply` rejects its commands and the stream is closed.
+//! The leader proposes each of the worker's requests as a command, with the rights of the worker's access token. `apply` decides which
+//! names, queues and labels the token allows. If the token is revoked, `apply` rejects its commands and the stream is closed.
 
 use super::link::Link;
 use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message, refusal_message};
@@ -44,15 +45,15 @@ const SILENCE_MAX: Duration = Duration::from_secs(12);
 /// Delay before a worker retries after the leader has rejected it for a temporary reason, in milliseconds.
 const RETRY_AFTER_MS: u32 = 500;
 
-/// Serves the stream of a worker in the background, and returns the messages for that worker.
+/// Handles a worker's incoming messages in the background. Returns the stream of messages to send to that worker.
 pub(crate) fn serve_stream(
     leadership: Arc<Leadership>,
     caller: Caller,
     inbound: Streaming<FromWorker>,
 ) -> ReceiverStream<Result<ToWorker, Status>> {
     let (link, rx) = Link::new();
-    // This task ends when the worker's stream ends, the link is closed, or the worker is silent for too long. The returned stream then ends
-    // too.
+    // The spawned tokio task ends when the worker's stream ends, the link is closed, or the worker is silent for too long. The returned
+    // stream then ends too.
     tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
     ReceiverStream::new(rx)
 }
@@ -143,8 +144,8 @@ fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
     }
 }
 
-/// Returns an error if the worker belongs to another cluster. Its journal may contain attempt tokens that this cluster also issues, and the
-/// worker would never start the new attempts, because it starts each token only once.
+/// Returns an error if the worker belongs to another cluster. Such a worker's journal may already contain attempt tokens that this cluster
+/// also issues. The worker would never start the new attempts with those tokens, because it starts only one attempt per token.
 fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<Failure> {
     let own = shared.cluster_id();
     if hello.cluster.is_empty() || hello.cluster == own {
@@ -160,9 +161,9 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     Some(convert::failure(FailureKind::WrongState, reason))
 }
 
-/// Whether the access token of the existing session `holder` would be allowed to open a session with this name, these labels and these
-/// queues. Only then may `holder` keep another worker from using the name. This stops a less privileged token from locking out a worker by
-/// taking its name first.
+/// Whether the existing session `holder` has an access token that permits the given worker name, labels and queues. Only in that case may
+/// `holder` block another worker that wants the same name. Without this rule, a less privileged token could lock out a worker by taking the
+/// worker's name first.
 fn could_holder_open(
     view: &impl View,
     holder: SessionId,

@@ -1,9 +1,9 @@
-//! Builds the message that tells a worker to start an attempt. It contains the run, its namespace's rules, and the secrets that its action
-//! uses.
+//! Builds the message that tells a worker to start an attempt. The message contains the run, its namespace's rules, and the secrets that
+//! its action uses.
 //!
 //! The rules are checked again here, because they may have changed since the task was accepted. If a rule forbids the attempt, the attempt
-//! fails without being started, and its reason names the rule. Its secrets are decrypted here, for the worker that the attempt is assigned
-//! to.
+//! fails without being started, and the failure reason names the rule. The secrets are decrypted here, for the worker that the attempt is
+//! assigned to.
 
 use super::reports::{Report, ReportKind};
 use crate::keys::secrets::{self as sealed, SecretId};
@@ -51,12 +51,13 @@ impl AssignedAttempt {
         };
         let status = state::read_task_status(view, id.task)?;
         let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
-        // The task may have changed since the assignment. A worker that was chosen for the old queue or labels must not get the new secrets
-        // or payload.
+        // The task's queue or required labels may have changed since the run was assigned. In that case the worker may no longer qualify,
+        // so it must not get the task's new secrets or payload.
         let require = status.map(|status| status.policy.run.placement.require);
         if run.queue != task.spec.action.queue || require.is_some_and(|new| new != run.policy.placement.require) {
             let reason = "its task has got another queue, kind of action or required label".to_owned();
-            // Snooze the run, so that it is reassigned under the new requirements. A child run is bound to its worker, so it fails instead.
+            // Snooze the run, so that it is reassigned according to the task's new queue and labels. A child run cannot move to another
+            // worker, so it fails instead.
             let verdict = match run.parent() {
                 None => Verdict::Snooze { delay_ms: 1, reason },
                 Some(_) => Verdict::Failure { reason },
@@ -170,7 +171,7 @@ fn check_rules_and_load_secrets(
     action: &[u8],
 ) -> Result<Result<SecretValues, String>, StorageFault> {
     let Ok(action) = Action::decode(action) else {
-        // This node cannot decode the action, because it comes from a newer release. Leave the rule check to the worker that can decode it.
+        // The action comes from a newer release, so this node cannot decode it. Leave the rule check to the worker that can decode it.
         return Ok(Ok(SecretValues::new()));
     };
     if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity)) {
@@ -208,7 +209,7 @@ pub(crate) fn decrypt_secret(
     })
 }
 
-/// Reads a secret. The inner error says why it cannot be used.
+/// Reads a secret. If the secret cannot be used, the inner `Result` holds the reason.
 pub(crate) fn find_secret(
     view: &impl View,
     namespace: &str,

@@ -56,7 +56,7 @@ pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
     }
 }
 
-/// The reply to setting a calendar; `None` for any other kind of reply.
+/// Converts a `Reply::Calendar` to its wire form. Returns `None` for any other kind of reply.
 pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
     match reply {
         Reply::Calendar { generation } => {

@@ -18,7 +18,7 @@ pub(crate) const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
 /// Minimum size at which a response is compressed.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
-/// Content security policy: pages load from, and post forms to, only this server.
+/// The content security policy. Pages may load resources only from this server, and may post forms only to this server.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 

@@ -11,7 +11,7 @@ use sched_proto::v1::{self, RunState};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long calls are tried again while the cluster elects a leader.
+/// How long to keep retrying a call while the cluster elects a leader.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);

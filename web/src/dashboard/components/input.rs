@@ -10,7 +10,7 @@ pub(crate) enum InputKind {
     #[default]
     Line,
     Lines,
-    /// A drop-down list of the choices. A placeholder adds an empty option.
+    /// A drop-down list of the input's `choices`. If `placeholder` is set, the list also has an empty option.
     Select,
     /// A disabled field, whose help says where to edit the value instead.
     Absent,

@@ -163,7 +163,7 @@ impl TaskRow {
     }
 }
 
-/// A table row that shows a run, or an entry in a task's ledger, such as missed starts.
+/// A table row. It shows either a run or an entry from a task's ledger, such as a record of missed starts.
 #[derive(Default)]
 pub(crate) struct RunRow {
     pub(crate) id: String,
@@ -209,7 +209,8 @@ pub(crate) fn run_duration_ms(request: &PageRequest, run: &v1::Run) -> Option<u6
     run.ran_ms.or_else(|| Some(request.clock.now.abs_diff(run.started_at_unix_ms?)))
 }
 
-/// Formats how late a run started. Returns an empty string if the run was on time.
+/// Formats how late a run was first assigned to a worker. Returns an empty string if the run has not been assigned yet, or was assigned
+/// before its scheduled time.
 pub(crate) fn format_lateness(run: &v1::Run) -> String {
     let late = run.late_ms.and_then(|ms| u64::try_from(ms).ok());
     late.map(format_duration).unwrap_or_default()

@@ -57,7 +57,8 @@ async fn newest_missed_in_ledger(request: &PageRequest, task: v1::Task) -> Resul
     Ok(line.map(|starts| MissedStarts { task, starts, is_paused: false }))
 }
 
-/// Whether the last missed start now has a run that has finished or is under way, so that a backfill would skip it.
+/// Whether the last missed occurrence has been given a run in the meantime, and that run has finished or is under way. If so, a backfill
+/// would skip the occurrence.
 async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
     let last = missed.starts.last_unix_ms;
     let call = v1::ListRunsRequest {

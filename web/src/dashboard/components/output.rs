@@ -75,8 +75,8 @@ pub(crate) struct OutputExcerpt {
     pub(crate) is_tail: bool,
     /// Total size of `lines`, in bytes.
     bytes: u64,
-    /// During a search, the last bytes of a line that continues in the next chunk. They are kept so that a match across two chunks is
-    /// found.
+    /// The last bytes of a line that continues in the next chunk. A search keeps these bytes so that it can find a match that spans two
+    /// chunks.
     unfinished: Option<Line>,
 }
 
@@ -128,8 +128,9 @@ impl OutputExcerpt {
             let is_search = matches!(self.window, Window::Search(..));
             self.has_more = room == 0 || (!is_search && line.text.len() as u64 > room);
             if self.has_more {
-                // If a line does not fit, leave it for the next page. Truncate it instead if at least half of this page is still free. Also
-                // truncate it if the user is paging backwards, because the following page already shows the rest of the line.
+                // A line that does not fit is normally left for the next page. The line is truncated instead in two cases: if at least half
+                // of this page is still free, or if the user is paging backwards. In the second case, the following page already shows the
+                // rest of the line.
                 if room == 0 || (room < EXCERPT_BYTES / 2 && !matches!(self.window, Window::Before(_))) {
                     return;
                 }
@@ -222,7 +223,8 @@ pub(crate) async fn fetch_output_excerpt(
     excerpt.has_more |= !is_complete;
     excerpt.trim();
     let has_answered = is_complete || excerpt.end_offset > offset;
-    // If a search stopped within a line, it must read that part of the line again when it continues.
+    // If a search stopped in the middle of a line, move the offset back, so that the unfinished line is read again when the search
+    // continues.
     if let Some(line) = excerpt.unfinished.take() {
         excerpt.end_offset = line.offset;
     }

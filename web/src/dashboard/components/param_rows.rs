@@ -8,8 +8,8 @@ use sched_core::limits::TRIGGER_PARAMS_MAX;
 use sched_document::{Document, name};
 use serde_json::{Map, Value};
 
-/// The fields that follow the name in a parameter's row. Each tuple holds the key in the parameter declaration, the label and the
-/// placeholder.
+/// The form fields in a parameter's row, after its name. Each tuple holds a field's key in the parameter declaration, its label, and its
+/// placeholder text.
 const PARTS: [(&str, &str, &str); 3] =
     [("default", "Default", "None: required"), ("choices", "Choices", "Any, or: eu, us"), ("help", "Help", "")];
 

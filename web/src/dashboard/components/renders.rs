@@ -68,8 +68,8 @@ impl Entry {
 }
 
 impl PageCache {
-    /// Returns a page that was rendered when the change counter was at `change` or higher. Renders the page only if no other caller has
-    /// rendered it or is rendering it.
+    /// Returns a page that is at least as recent as `change`, which is a value of the cluster's change counter. If another caller has
+    /// already rendered such a page, or is rendering it now, that page is reused.
     pub(crate) async fn get_or_render(
         &self,
         key: String,
@@ -79,7 +79,8 @@ impl PageCache {
         let entry = self.entry(key, change);
         let rendered = entry.page.get_or_init(|| async {
             let rendered = match render.await {
-                // Do not record the render time: rejections are fast, and a short time would make viewers reload more often.
+                // Do not record the render time of a rejected request. Rejections are fast, and a short recorded time would make viewers
+                // reload more often.
                 Err(problem) if problem.has_kind(FailureKind::Overloaded) => {
                     return entry.fall_back_to_stale_page(problem);
                 }

@@ -133,7 +133,8 @@ impl PageRequest {
         Ok(Stub::new(self.transport()).unary(request).await?.into_inner())
     }
 
-    /// Reads from the leader, which alone knows the workers and the progress of runs. Without a quorum, reads from this node.
+    /// Reads from the leader, because only the leader knows about the workers and the progress of runs. If there is no quorum, reads from
+    /// this node instead.
     pub(crate) async fn read_from_leader<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
         if self.is_confirmed { self.send(message).await } else { self.read_local(message).await }
     }
@@ -158,7 +159,8 @@ impl PageRequest {
         self.access.check_call(call, None).is_ok()
     }
 
-    /// Whether the caller may make a call for this task. A person who has signed on can have a different role in each namespace.
+    /// Whether the caller is allowed to make `call` on this task. The answer depends on the task, because a person who uses single sign-on
+    /// can have a different role in each namespace.
     pub(crate) fn is_allowed_for(&self, call: Call, task: &sched_proto::v1::Task) -> bool {
         let rights = &self.access.rights;
         call.permission()
@@ -170,8 +172,8 @@ impl PageRequest {
     pub(crate) fn cache_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
         let (rights, zone) = (&self.access.rights, &self.clock.name);
-        // A one-time token is valid only for logging in. Add that flag to the cache key, so that such a token cannot get pages that were
-        // cached for other tokens with the same rights.
+        // A one-time token is valid only for logging in. Add `is_exchange_only` to the cache key, so that such a token cannot get pages
+        // that were cached for other tokens with the same rights.
         let is_exchange_only = self.access.is_exchange_only;
         format!("{page}\n{zone}\n{rights:?}\n{is_exchange_only}")
     }

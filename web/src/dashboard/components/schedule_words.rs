@@ -19,7 +19,8 @@ pub(crate) const EXAMPLES: [&str; 8] = [
 const WEEKDAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 const UNITS: [(&str, u64); 4] = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
 
-/// Translates a schedule in words into a field of the task document and its value. The value is validated later, with the document.
+/// Parses a schedule written in plain English. Returns the name and value of the matching field in a task document. The value is validated
+/// later, together with the rest of the document.
 pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     let lower = text.to_ascii_lowercase();
     for (prefix, field) in [("once at ", name::SCHEDULE_AT), ("after each ", name::SCHEDULE_AFTER_EACH)] {
@@ -51,7 +52,8 @@ pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     }
 }
 
-/// Parses times of day into a cron hour list and the minute that they share. Returns `None` if their minutes differ.
+/// Parses times of day into the hour and minute fields of a cron expression. For example, `6:30 18:30` gives the hours `6,18` and the
+/// minute 30. Returns `None` if the times have different minutes.
 fn parse_times(text: &str) -> Option<(String, u8)> {
     let text = text.replace(" am", "am").replace(" pm", "pm");
     // Reject ambiguous lists: in `6 and 7pm`, the 6 could be am or pm.

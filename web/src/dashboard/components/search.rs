@@ -1,6 +1,7 @@
 //! Filters for the task list and the run list, such as the search `backup team=ops namespace:shop worker:w1`.
 //!
-//! A page and its "all that match" actions build their calls here, so both find the same items.
+//! A list page and its "all that match" actions both build their API calls with this module, so the actions find the same items as the
+//! page.
 
 use super::fields::Fields;
 use super::format::ViewerClock;
@@ -18,7 +19,7 @@ use std::collections::BTreeMap;
 /// Default for how far back failed and cancelled runs are listed. The `since` query parameter overrides it.
 const DEFAULT_SINCE: &str = "24h";
 
-/// A parsed search string. A task or run must match all of its fields.
+/// A parsed search string. A task or run is found only if it matches every field of this struct.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Search {
     /// String to search for in task names.
@@ -49,7 +50,7 @@ impl Search {
     }
 }
 
-/// Builds the call that lists tasks from the filters in a query.
+/// Builds a `ListTasks` request from the filters in a URL's query string.
 pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
     let search = Search::parse(fields.get("q"));
     let (order, state) = match fields.get("show") {
@@ -123,7 +124,7 @@ pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result
     let namespace = search.namespace.as_deref().unwrap_or_default();
     let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
     Ok(v1::ListRunsRequest {
-        // Only failed and cancelled runs have a default for `since`; runs in progress matter however old they are.
+        // `since` has a default only when listing failed or cancelled runs. Runs in progress are relevant regardless of their age.
         since_unix_ms: parse_instant("since", effective_since(fields), clock)?,
         until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
         task,

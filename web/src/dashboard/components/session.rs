@@ -37,7 +37,7 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 }
 
 /// Returns the path prefix under which the browser reaches this node, with a final slash. If the request's host matches `--web-url`, the
-/// prefix is the path in that URL; a reverse proxy has stripped it from the request. Otherwise the prefix is `/`.
+/// prefix is that URL's path, which a reverse proxy has stripped from the request. For any other host, the prefix is `/`.
 pub(crate) fn base_path(node: &dyn Backend, request: &Parts) -> String {
     let host = request_host(request);
     let seen = Uri::try_from(node.public_url()).ok();
@@ -67,7 +67,7 @@ pub(crate) fn session_cookie_name(root: &str) -> &'static str {
     if root == "/" { SESSION_COOKIE } else { SUBPATH_SESSION_COOKIE }
 }
 
-/// Copies the session cookie into the `Authorization` header, unless that header is already set. Returns whether it did.
+/// Copies the session cookie into the `Authorization` header, unless that header is already set. Returns whether the cookie was copied.
 pub(crate) fn set_authorization_from_cookie(request: &mut Parts, root: &str) -> bool {
     let token = cookie(&request.headers, session_cookie_name(root)).map(str::to_owned);
     !request.headers.contains_key(header::AUTHORIZATION) && token.is_some_and(|token| set_bearer_token(request, &token))

@@ -29,14 +29,15 @@ const PLACES: [(&str, &str); 10] = [
     ("channel", POLICY_NOTIFY),
 ];
 
-/// Returns the name of the form field for a path in the document.
+/// Returns the name of the form field that edits `place`, which is a path in the task document. For example, the field `limit` edits
+/// `policy.time_limit`.
 pub(crate) fn field_at(place: &str) -> Option<&'static str> {
     let contains =
         |part: &str| place.strip_prefix(part).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
     PLACES.into_iter().find(|(_, part)| contains(part)).map(|(input, _)| input)
 }
 
-/// Whether the form can edit the task's action. That is the case if the action is a command, or if the document has no action yet.
+/// Whether the form can edit the task's action. Returns `true` if the action is a command, or if the document has no action yet.
 pub(crate) fn has_plain_command(document: &Document) -> bool {
     ACTION_FIELDS.iter().all(|kind| *kind == name::ACTION_COMMAND || !document.has(kind))
 }
@@ -56,7 +57,8 @@ pub(crate) fn read(document: &Document, zone: &str) -> Fields {
     })
 }
 
-/// Writes the changed fields of a form into the document from which it was [`read`].
+/// Copies the fields that the user has changed from `form` into `document`. This is the same document that [`read`] used to fill in the
+/// form.
 ///
 /// # Errors
 /// Fails if the schedule cannot be parsed, or a parameter is declared twice.

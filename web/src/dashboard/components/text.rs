@@ -45,7 +45,7 @@ pub(crate) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
 /// Turns output into HTML, line by line.
 #[derive(Default, Debug)]
 pub(crate) struct AnsiRenderer {
-    /// Number of the attempt whose output is rendered. The link on each line number includes it.
+    /// Number of the attempt whose output is rendered. It is used to build the link for each output line.
     attempt: u32,
     /// Text to highlight, with ASCII letters in lower case.
     wanted: String,
@@ -140,7 +140,8 @@ impl AnsiRenderer {
                 22 => self.is_bold = false,
                 code @ (30..=37 | 90..=97) => self.colour = Some(code % 10),
                 39 => self.colour = None,
-                // Extended colours are not supported. Stop here, because the following numbers are their arguments.
+                // Codes 38 and 48 select extended colours, which are not supported. Stop here, because the next numbers describe the colour
+                // and must not be read as codes.
                 38 | 48 => return,
                 _ => {}
             }

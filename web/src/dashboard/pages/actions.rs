@@ -180,8 +180,8 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
     Ok(request.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
 }
 
-/// Returns the page to go back to after a form is submitted. An unknown page is replaced with the page `now`, to prevent redirects to other
-/// sites.
+/// Returns the page to go back to after a form is submitted. If the form names an unknown page, this returns the dashboard's "Now" page
+/// instead. That prevents redirects to other sites.
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();

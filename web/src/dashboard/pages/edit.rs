@@ -1,6 +1,8 @@
-//! The task editor. It has two tabs for one document: a form ([`task_form`]), and the YAML of `schedcli enqueue -f`.
+//! The task editor. Its two tabs show the same task document: one as a form ([`task_form`]), and the other in the YAML format that
+//! `schedcli enqueue -f` reads.
 //!
-//! The document travels with each request, so the node keeps no draft. Both tabs show the task's next run times before anything is saved.
+//! The browser sends the whole document with each request, so the node keeps no draft. Both tabs show the task's next run times before
+//! anything is saved.
 
 use crate::backend::run_blocking_with_result;
 use crate::dashboard::components::{
@@ -72,7 +74,7 @@ struct Draft {
 
 impl Draft {
     fn read_yaml(&self) -> Result<Document, Problem> {
-        // If the YAML is unchanged, use the stored document: binary contents would not survive the conversion to YAML.
+        // If the user has not changed the YAML, use the stored document, because the conversion to YAML loses binary contents.
         if let Some(stored) = self.stored.as_ref().map(to_document).transpose()?
             && to_yaml(&stored)? == self.yaml
         {
@@ -168,8 +170,8 @@ pub(crate) async fn submit(
         Ok(Some(redirection)) => redirection,
         outcome => {
             let problem = outcome.err();
-            // Keep the form's key if the outcome is unknown, so that saving again is safe. After a rejection, the corrected task needs a
-            // new key.
+            // If the outcome of saving is unknown, keep the form's request key, so that saving again is safe. If the task was rejected,
+            // generate a new key for the corrected task.
             let is_refused = problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
             let key = if is_refused { CsrfToken::new(&request.parts.headers) } else { key };
             request.respond_with(&render(request, &draft, problem).await?, &key, form.get("back"))

@@ -73,7 +73,7 @@ impl Section {
 }
 
 struct Row {
-    /// HTML id of the row: the id of its run, if it has a run.
+    /// HTML id of the row. If the row shows a run, this is the run id.
     id: String,
     name: String,
     namespace: String,

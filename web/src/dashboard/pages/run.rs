@@ -78,7 +78,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         None
     };
     let has_worker = read.is_some();
-    // Fall back to the tail of the output that is stored with the run. It belongs to the newest attempt.
+    // Fall back to the output tail in the run's record. Do so only for the newest attempt, because the stored tail comes from that attempt.
     let output = read.or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail))).unwrap_or_default();
     let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
     let differences =
@@ -93,7 +93,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         summary: summary(request, &run),
         lines: match state {
             RunState::Failed => vec![describe_other_failures(request, &run, &failed)],
-            // An ended run needs no explanation beyond its reason.
+            // For an ended run, the `reason` field above is enough of an explanation.
             _ if is_over => Vec::new(),
             _ => lines,
         },
@@ -160,7 +160,8 @@ async fn fetch_child_rows(request: &PageRequest, run: &v1::Run) -> Result<Vec<De
     }
 }
 
-/// Reads a run from this node. If it is running, prefers the leader's reply, because only the leader knows the progress.
+/// Reads a run from this node's tables. If the run is in progress, also asks the leader and prefers its reply, because only the leader
+/// knows the run's progress.
 async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
     let call = v1::GetRunRequest { run: Some(run) };
     let reply = request.read_local(call).await?;

@@ -1,5 +1,5 @@
-//! The page that lists runs. Runs that may need an action are grouped by state and reason. Otherwise, a task that runs every minute would
-//! crowd out a task that runs every night.
+//! The page that lists runs. Runs that may need the user's attention are grouped by state and reason. Without this grouping, a task that
+//! runs every minute would crowd out a task that runs every night.
 
 use crate::dashboard::components::{
     fields::Fields,

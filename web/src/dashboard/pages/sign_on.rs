@@ -61,8 +61,8 @@ pub(crate) async fn handle(
 async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
     let host = request_host(parts).ok_or_else(|| Problem::malformed("host", "the request names no host"))?;
     let back = sign_on_url(ui.node.public_url(), host.as_str(), provider);
-    // The cookie must be set on the host to which the browser comes back, so redirect there first. `moved` prevents a redirect loop behind
-    // a proxy that rewrites the host.
+    // The sign-on cookie must be set on the host to which the identity provider sends the browser back, so redirect to that host first. The
+    // query parameter `moved` prevents a redirect loop behind a proxy that rewrites the host.
     let is_elsewhere = Uri::try_from(&back).is_ok_and(|back| back.host() != Some(host.host()));
     if is_elsewhere && !query.has("moved") && ui.node.sign_on().providers().iter().any(|name| name == provider) {
         return Ok(redirect(&query.with("moved", "1").to_url(&back)));
@@ -118,7 +118,7 @@ struct LoginPage<'a> {
     /// Page to open after the login.
     to: &'a str,
     providers: Vec<String>,
-    /// The command that logs `schedcli` in. If set, the page shows it instead of the login form.
+    /// The login command for `schedcli`. If this field is not empty, the page shows the command instead of the login form.
     command: &'a str,
 }
 

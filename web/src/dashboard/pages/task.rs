@@ -79,7 +79,7 @@ struct Page {
 
 /// A row in the task's history table. It shows a run, or a ledger line (a record of an event such as a missed start).
 struct HistoryLine {
-    /// Due time. For a ledger line that covers several starts, the time of the last start.
+    /// Due time. For a ledger line that covers several occurrences, this is the due time of the last one.
     due: i64,
     /// Link to the run, as HTML. For a ledger line that covers several starts, this is the number of starts.
     run: Html,

@@ -16,7 +16,7 @@ use sched_proto::v1;
 use std::collections::BTreeMap;
 
 const HOUR_MS: i64 = 3_600_000;
-/// How far in the past the timeline begins if the URL specifies no range. The timeline then covers one day, centred on the current time.
+/// Half the length of the default time range. If the URL specifies no range, the timeline covers one day, centred on the current time.
 const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
 /// Maximum number of tasks shown. If there are more, tasks with failures take priority.
 const ROWS_MAX: u32 = 100;

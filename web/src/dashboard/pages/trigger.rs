@@ -1,5 +1,5 @@
-//! The form that starts a run with parameters. Normally it is a dialog on the task's page. It is shown as a separate page after an input
-//! error, and for "Run again". The node checks the values.
+//! The form that starts a run with parameters. The form normally appears as a dialog on the task's page, but gets its own page after an
+//! input error and for "Run again". Validating the parameter values is left to the node.
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -59,7 +59,8 @@ pub(crate) async fn submit(
     Ok(request.redirect(&format!("{}{page}", request.up), true, &message))
 }
 
-/// Returns the parameters of a form. An empty required field is omitted, so that the node reports it as missing.
+/// Returns the parameter values that the user entered in the form. An empty required field is omitted, so that the node reports it as
+/// missing.
 fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
     let values = fields.iter().filter_map(|(field, value)| {
         let name = field.strip_prefix(FIELD_PREFIX)?;

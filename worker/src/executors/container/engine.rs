@@ -1,6 +1,6 @@
-//! The client of a container engine. Docker and Podman have the same API, and this module hides their differences.
+//! The client of a container engine. Docker and Podman share an API, and this module hides the remaining differences between them.
 //!
-//! A response can be lost after the engine has done what it was asked. So every step is checked by inspecting the container.
+//! A response can be lost after the engine has carried out the request. So every step is checked by inspecting the container.
 
 use super::registry::credentials;
 use bollard::errors::Error;
@@ -228,8 +228,8 @@ impl Engine {
         }
     }
 
-    /// Removes a container with its anonymous volumes, killing it if it runs. If the engine is still processing a request to start the
-    /// container, that request then fails.
+    /// Removes a container and its anonymous volumes. A running container is killed. If the engine is still processing a request to start
+    /// the container, the removal makes that request fail.
     pub(super) async fn remove(&self, container: &str) -> Result<(), EngineError> {
         let give_up = Instant::now() + RETRY_TIMEOUT;
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
@@ -247,7 +247,8 @@ impl Engine {
     }
 }
 
-/// Whether the existing container `found` has all the labels in `body`, which shows that it was created from that request.
+/// Whether the existing container `found` has all the labels that the create request `body` specifies. If so, the container was created
+/// from that request.
 fn labels_match(body: &ContainerCreateBody, found: &ContainerInfo) -> bool {
     let mut labels = body.labels.iter().flatten();
     labels.all(|(name, value)| found.labels.get(name) == Some(value))

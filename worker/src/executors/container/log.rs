@@ -25,7 +25,7 @@ pub(super) struct ContainerLogCopier {
 }
 
 impl ContainerLogCopier {
-    /// Copies the log as it grows until `end` completes, and returns the result of `end`.
+    /// Keeps copying new log data to `output` until the future `end` completes. Returns that future's result.
     pub(super) async fn follow<T>(
         &mut self,
         docker: &Docker,

@@ -116,7 +116,7 @@ impl Api {
         Ok(pods.into_iter().max_by_key(created))
     }
 
-    /// Returns the newest event of an object, or null.
+    /// Returns the newest Kubernetes event about `object`, or JSON null if there is none.
     pub(super) async fn last_event(&self, object: &Value) -> Result<Value, ApiError> {
         let (namespace, uid) = (&self.namespace, object["metadata"]["uid"].as_str().unwrap_or_default());
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}");

@@ -63,8 +63,8 @@ impl PodLogCopier {
         let mut seen = [0; OUTPUT_STREAM_COUNT];
         while let Some(Ok(frame)) = log.frame().await {
             let part = frame.into_data().unwrap_or_default();
-            // Reserve a slot in the channel before counting the chunk as written. Otherwise the chunk would be lost if this future were
-            // cancelled while it waits for the slot.
+            // Reserve a slot in the channel before counting the chunk as written. In the opposite order, cancelling this future during the
+            // wait for a slot would lose the chunk.
             let Ok(place) = parts.reserve().await else { return };
             let new = self.written.skip_written(0, &mut seen, &part);
             if !new.is_empty() {

@@ -59,7 +59,7 @@ impl WaitReason {
         is_pending.then_some(Self::Usual)
     }
 
-    /// Returns how long a Job may be held up by this cause.
+    /// Returns how long to wait for a Job that has not started for this reason.
     pub(super) fn timeout(&self) -> Duration {
         match self {
             Self::Suspended => Duration::MAX,
@@ -111,7 +111,7 @@ pub(super) fn container_state<'a>(pod: &'a Value, container: &str) -> &'a Value 
 pub(super) struct FailedContainer<'a> {
     pub(super) name: &'a str,
     pub(super) code: i32,
-    /// Description of the failure. It includes the container's name, except for the main container.
+    /// Description of the failure. It names the failed container, unless that is the main container.
     pub(super) reason: String,
 }
 

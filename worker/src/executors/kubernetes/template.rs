@@ -11,8 +11,8 @@ const LABELS: [&str; 3] = ["sched.cluster", "sched.run", "sched.try"];
 /// Minimum and default time for which Kubernetes keeps an ended Job, in seconds. As long as the Job exists, a delayed request cannot create
 /// it a second time.
 const FINISHED_JOB_TTL_S: (u64, u64) = (600, 3600);
-/// Fields that are removed from the Job template. Some are meaningless for a single pod that is never replaced. The rest refer to the
-/// original Job, if the template was copied from an existing Job.
+/// Fields that are removed from the Job template. Some are meaningless for a single pod that is never replaced. The others are removed
+/// because, in a template copied from an existing Job, they would still refer to that Job.
 const REMOVED_FIELDS: [&str; 6] =
     ["podFailurePolicy", "backoffLimitPerIndex", "maxFailedIndexes", "selector", "manualSelector", "managedBy"];
 /// Labels that Kubernetes adds to a Job's pods. They are removed from the template, because in a copied template they refer to the original
@@ -77,7 +77,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     });
     spec.extend(fixed.as_object().cloned().unwrap_or_default());
     if let Some(limit) = limit_s {
-        // The Job's deadline counts from its creation, so add the time that the pod may wait for a node.
+        // Kubernetes measures this deadline from the Job's creation, so add the time that the pod may spend waiting to be scheduled.
         spec.insert("activeDeadlineSeconds".to_owned(), json!(limit.saturating_add(SCHEDULING_TIMEOUT.as_secs())));
     }
     let pod = ensure_object_at(&mut object, &["spec", "template", "spec"]);

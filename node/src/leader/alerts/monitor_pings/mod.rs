@@ -35,7 +35,7 @@ const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum attempts per ping.
 const TRIES_MAX: u32 = 4;
-/// Delay after the first attempt; each further delay is four times as long.
+/// Delay before the first retry of a ping. Each further delay is four times as long as the previous delay.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Most pings go to the same monitoring service, so the limit per host is high.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 8192, in_flight: 64, in_flight_per_host: 32 };
@@ -151,7 +151,7 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
         }
     }
     shared.counters.heartbeats_failed.add(1);
-    // The URL is not logged, because anyone who knows it could silence the alarm.
+    // Do not log the URL. Anyone who knows it could send fake pings, and so keep the monitoring service from raising an alarm.
     tracing::warn!(subject = signal.subject, event = signal.event, problem, "heartbeat given up");
 }
 

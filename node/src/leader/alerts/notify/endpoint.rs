@@ -65,8 +65,8 @@ impl Endpoint {
         Ok(Self { format, url, recipient, secrets: Vec::new(), rules: NamespaceRules::default() })
     }
 
-    /// Parses a receiver URL that a task specifies directly. Rejects Alertmanager and PagerDuty, because they track incidents, which works
-    /// only through a channel.
+    /// Parses a receiver URL that a task specifies directly. Rejects Alertmanager and PagerDuty URLs, because these services track
+    /// incidents, and incident tracking requires a channel.
     pub(crate) fn parse_own(address: &str) -> Result<Self, String> {
         let format = Url::parse(address).ok().map(|url| guess_format(&url));
         if format.is_some_and(Format::tracks_incidents) {
@@ -101,7 +101,7 @@ impl Endpoint {
         }
     }
 
-    /// Loads the secrets that sign webhook requests. The URL names these secrets, and they are looked up in `namespace`.
+    /// Loads the secrets that sign webhook requests. Takes the secrets' names from the endpoint's URL, and looks them up in `namespace`.
     pub(crate) fn with_secrets(
         mut self,
         shared: &SharedNodeState,

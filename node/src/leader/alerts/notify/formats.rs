@@ -7,8 +7,8 @@ use sched_core::alerts::notice::Event;
 use sched_core::text::shortened_to;
 use serde_json::{Value, json};
 
-/// How long Alertmanager keeps an alert active unless we send it again. The lifetime is short, because Alertmanager does not let us shorten
-/// it afterwards: it does not accept an earlier end time that is still in the future.
+/// How long Alertmanager keeps an alert active unless we send it again. The lifetime is short, because we cannot reduce it afterwards:
+/// Alertmanager accepts an earlier end time only if that time has already passed.
 const ALERT_LIFETIME_MS: i64 = 5 * 60_000;
 /// The end time of a closed alert is set this far in the past, in case Alertmanager's clock is behind.
 const ALERT_END_MARGIN_MS: i64 = 10_000;
@@ -31,7 +31,8 @@ pub(super) enum Body {
 pub(super) fn items_max(format: Format) -> usize {
     match format {
         Format::PagerDuty => 1,
-        // These formats include all details of each notification, and web servers usually accept only 1 MiB.
+        // Use a lower limit for these formats, because they include all details of each notification, and web servers usually accept a body
+        // of at most 1 MiB.
         Format::Webhook | Format::Alertmanager => 200,
         _ => 2000,
     }

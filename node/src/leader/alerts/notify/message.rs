@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 /// Maximum number of notifications that a message describes individually. For the rest, it shows only a count.
 const DESCRIBED_ITEMS_MAX: usize = 20;
-/// A message with several notifications shows one line of run output per notification. This is the maximum length of that line.
+/// A message that combines several notifications shows one line of run output for each of them. This is the maximum length of that line.
 const OUTPUT_LINE_CHARS_MAX: usize = 120;
 
 /// A stored notification, together with the text and the link that the leader generates for it.
@@ -97,7 +97,8 @@ pub(super) struct Message {
     pub(super) now: Timestamp,
 }
 
-/// A human-readable message. The headline and the details include text that comes from tasks, so mentions and links in them are disabled.
+/// A human-readable message. The headline and the details include text that comes from tasks, so any `@` mentions and links in these two
+/// fields are disabled.
 pub(super) struct Text {
     pub(super) headline: String,
     /// Lines to display in a monospace font.
@@ -130,8 +131,8 @@ impl Message {
         hash_to_id(&self.items.iter().map(Item::id).collect::<String>())
     }
 
-    /// Formats the message with `write`, shortening it until `fits` accepts the result. A single notification keeps the end of its run
-    /// output. A list of notifications keeps its first entries.
+    /// Formats the message with `write`, shortening it until `fits` accepts the result. If the message holds one notification, the
+    /// beginning of the run's output is cut off. If it holds several, the last ones are left out.
     pub(super) fn fit<T>(&self, write: impl Fn(&Text) -> T, fits: impl Fn(&T) -> bool) -> T {
         let mut candidates = (1..=DESCRIBED_ITEMS_MAX).rev().map(|size| write(&self.text(size)));
         candidates.find(fits).unwrap_or_else(|| write(&self.text(0)))

@@ -1,11 +1,12 @@
 //! Sends notifications to channels and addresses.
 //!
-//! `apply` stores each notification together with the change that causes it. This leader duty batches notifications into messages
-//! ([`lanes`]), sends the messages in a fair order ([`Outbox`]), and deletes a notification once the receiver has accepted it. A leader
-//! change therefore loses no notification. If a response is lost, the message is sent again.
+//! `apply` stores each notification together with the change that causes it. This module runs on the leader. It batches notifications into
+//! messages ([`lanes`]), sends the messages in a fair order ([`Outbox`]), and deletes a notification once the receiver has accepted it. A
+//! leader change therefore loses no notification. If a response is lost, the message is sent again.
 //!
-//! If a receiver does not respond, the message is retried with increasing delays. If it responds with `Retry-After`, it gets no messages
-//! until that time. A message is abandoned after a day, or if the receiver rejects it. A problem is then opened for that receiver.
+//! If a receiver does not respond, the message is retried with increasing delays. A receiver that responds with `Retry-After` gets no
+//! messages until the time that it has named. A message is abandoned after a day, or if the receiver rejects it. A problem is then opened
+//! for that receiver.
 
 mod endpoint;
 mod formats;
@@ -47,14 +48,15 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
 /// Upper limit for the delay that a receiver can request with `Retry-After`. Alerts to that receiver are held back for the whole delay.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
-/// After a `Retry-After` pause ends, the receiver gets only notifications about problems for this long. Otherwise frequent tasks would use
-/// up the receiver's rate limit again with their end-of-run notifications.
+/// After a `Retry-After` pause ends, the receiver gets only notifications about problems for this long. Without this head start, the
+/// end-of-run notifications of frequent tasks would use up the receiver's rate limit again.
 const PROBLEMS_HEAD_START: Duration = Duration::from_secs(1);
-/// A problem is opened for a receiver after this many failed attempts. The attempts span 40 s, which leaves the receiver enough time to
-/// restart.
+/// Number of failed delivery attempts after which the leader opens a problem about the receiver. The attempts span 40 s, which leaves the
+/// receiver enough time to restart.
 const TRIES_UNTIL_PROBLEM: u32 = 5;
-/// How long a receiver must be free of failures before a delivered end-of-run notification closes the problem about that receiver. One
-/// delivery is not enough, because a receiver may reject the notifications for some runs only.
+/// How long deliveries to a receiver must go without a failure before the receiver's problem can close. After this time, the problem closes
+/// as soon as an end-of-run notification is delivered. The wait is needed because one success proves little: a receiver may accept the
+/// notifications for some runs and reject others.
 const CALM_MS: i64 = 10 * 60_000;
 /// Limits of the outbox. If more than `waiting` notifications are queued, the oldest are dropped. That happens only if a receiver has been
 /// unreachable for a very long time.
@@ -83,8 +85,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         if !done.is_empty() {
             done = delete_notices(&term, done).await;
         }
-        // Delete the sent notifications before a lane (an ordered notification queue) may send its next message. A new leader then resends
-        // at most one message per lane.
+        // A lane (an ordered notification queue) may send its next message only after the sent notifications have been deleted. So after a
+        // leader change, at most one message per lane is sent twice.
         if done.is_empty() {
             finished.drain(..).for_each(|lane| lanes.finish(lane));
         }
@@ -148,9 +150,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the destination and number of each notification from `next` onwards, and advances `next`. If `repeats` is set, it adds an entry
-/// without a number for each Alertmanager channel, to resend the open problems. After a restore from a backup, the result is empty until
-/// the scheduler is started.
+/// Returns the destination and number of each notification from `next` onwards, and advances `next`. If `repeats` is set, the result also
+/// has one entry for each Alertmanager channel. Such an entry has no number, and causes the open problems to be sent again. After a restore
+/// from a backup, the result is empty until the scheduler is started.
 fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Destination, Option<u64>)>, StorageFault> {
     let (meta, mut work) = (state::read_counters_and_flags(view)?, Vec::new());
     if meta.restored_from.is_some() {
@@ -225,7 +227,7 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     let has_shared = composed.as_ref().is_ok_and(|(_, messages)| messages.iter().any(is_shared));
     let outcome = match composed {
         Ok((endpoint, messages)) => {
-            // A channel belongs to the cluster, so its requests are not made on behalf of a namespace.
+            // If the receiver is a channel, use an empty namespace, because channels belong to the whole cluster.
             let namespace = batch.destination.to.channel().map_or(batch.destination.namespace.as_str(), |_| "");
             on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
         }
@@ -304,8 +306,8 @@ fn compose(shared: &SharedNodeState, destination: &Destination, numbers: &[u64])
     Some((composed, newest))
 }
 
-/// Returns up-to-date notifications for the problems in `notices` and for all open problems that go to this receiver. Alertmanager must not
-/// get an outdated state, because that could fire an alert that is over, or resolve a newer alert.
+/// Returns up-to-date notifications for the problems in `notices` and for all open problems that are reported to the receiver `to`.
+/// Alertmanager must not get an outdated state, because it could then fire an alert that is already over, or wrongly resolve a newer alert.
 fn read_alert_state(
     view: &impl View,
     to: &NotifyTarget,
@@ -370,8 +372,8 @@ async fn record_receiver(
             let advice = "check its address and format, and whether the nodes can reach it; \
                           or stop using it, and dismiss this problem";
             let report = Report { name: Some(describe_receiver(to)), ..Report::observed(message, advice) };
-            // Store the response body as output rather than in `message`, because channel lists and warnings show `message` to callers with
-            // fewer rights.
+            // Store the response body as output rather than in `message`, because `message` also appears in channel lists and warnings,
+            // which callers with fewer rights can read.
             let report = report.with_output(failure.body.as_bytes());
             open.push((id, report));
         }
@@ -381,8 +383,8 @@ async fn record_receiver(
     }
 }
 
-/// Sends a problem to a channel directly from this node, without storing or retrying it. Returns the receiver's response, as `Ok` if the
-/// message was accepted and as `Err` otherwise.
+/// Notifies a channel of a problem. This node sends the message directly, and does not store or retry it. Returns the receiver's response,
+/// as `Ok` if the message was accepted and as `Err` otherwise.
 pub(crate) async fn send_directly(
     shared: &SharedNodeState,
     channel: &str,
@@ -407,8 +409,8 @@ pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &
     let report = Report::observed(text, "");
     let problem = Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
     let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
-    // Close the test alert only for PagerDuty. In Alertmanager the alert expires by itself, and resolving it immediately would stop it from
-    // being forwarded.
+    // Close the test alert only for PagerDuty. In Alertmanager the alert expires by itself, and resolving it immediately would keep
+    // Alertmanager from forwarding it.
     if channel.format == Format::PagerDuty {
         send_directly(shared, name, &problem, Stage::Closed).await?;
     }
@@ -416,7 +418,8 @@ pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &
     Ok(answer)
 }
 
-/// Deletes notifications. Returns the numbers that are not deleted yet, because the proposal failed or the limit per round was reached.
+/// Deletes the notifications with the given numbers. Returns the numbers of any notifications that remain because the proposal failed or
+/// the limit per round was reached.
 async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<u64> {
     let rest = numbers.split_off(numbers.len().min(DELETED_PER_ROUND_MAX));
     let delete = |part: &[u64]| CommandWithOrigin::from_leader(Command::NoticesDone { numbers: part.to_vec() });

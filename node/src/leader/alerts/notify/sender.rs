@@ -35,7 +35,8 @@ pub(super) enum SendOutcome {
 /// The receiver's response, or the reason why there was none.
 #[derive(Default)]
 pub(super) struct Answer {
-    /// This node's own summary of the outcome, such as the HTTP status. Everyone who uses the receiver may read it.
+    /// This node's own summary of the outcome, such as the HTTP status. Unlike `body`, this summary may be shown to everyone who sends
+    /// notifications to this receiver.
     pub(super) status: String,
     /// The response body. It may quote our message, so it is as confidential as the runs that the message describes.
     pub(super) body: String,

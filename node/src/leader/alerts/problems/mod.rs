@@ -1,8 +1,8 @@
 //! Finds the [problems](sched_core::alerts::problem) that `apply` cannot see: alarms, runs without a worker, stalled queues, and runs that
-//! take too long. It also reviews all open problems, to send reminders and to notify newly added receivers.
+//! take too long. This module also reviews all open problems, to send reminders and to notify newly added receivers.
 //!
-//! Problems are part of the state, so a new leader does not announce them again. Each round of checks reads only one page from each large
-//! table.
+//! Problems are part of the replicated state, so a new leader does not announce them again. Each round of checks reads only one page from
+//! each large table.
 
 mod stalls;
 
@@ -34,14 +34,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RESOLVE_DELAY: Duration = Duration::from_secs(60);
 /// A problem is opened if a ready run has waited this long and no connected worker can take it.
 const WAIT_MS_MAX: i64 = 5 * 60_000;
-/// This leader opens a problem once it has seen a run lack a suitable worker for this long. It cannot go by the run's age: workers need
-/// time to reconnect after an election, and a retried run keeps its old due time.
+/// The leader opens a problem only after it has observed for this long that a run has no suitable worker. The run's age alone would be
+/// misleading: workers need time to reconnect after an election, and a retried run keeps its old due time.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// A run counts as slow if it takes twice its usual time, and also exceeds its usual time by at least this margin.
 const SLOW_MARGIN_MS: u64 = 30_000;
 /// Number of records read from each large table in one round of checks.
 const PAGE_ITEMS: usize = 500;
-/// If no connected worker meets a set of worker requirements, each round of checks reads at most this many runs with those requirements.
+/// Limits how many runs without a suitable worker are read in one round of checks. The limit applies separately to each set of worker
+/// requirements.
 const RUNS_PER_CLASS_MAX: usize = 100;
 /// Maximum number of open problems read per round, for each kind of problem that this module detects.
 const OBSERVED_PER_KIND_MAX: usize = 2000;
@@ -49,14 +50,15 @@ const OBSERVED_PER_KIND_MAX: usize = 2000;
 /// size limit of a log entry.
 const PROBLEMS_PER_COMMAND_MAX: usize = 100;
 
-/// The findings from one round of checks. Each has a report, and the time that it must persist before a problem is opened.
+/// The findings from one round of checks. Each finding has a report and a duration. A problem is opened once the finding has persisted for
+/// that duration.
 type Findings = BTreeMap<ProblemId, (Report, Duration)>;
 
 /// The state that the problem checks keep from one round to the next.
 #[derive(Default)]
 struct Observer {
-    /// `lasting` holds the time at which each current finding was first seen. `away` holds, for an open problem, the time at which its
-    /// finding disappeared.
+    /// `lasting` holds the time at which each current finding was first seen. If a finding has disappeared but its problem is still open,
+    /// `away` holds the time of the disappearance.
     lasting: BTreeMap<ProblemId, Instant>,
     away: BTreeMap<ProblemId, Instant>,
     /// Start keys for the next page of running runs, unfinished runs and open problems, respectively. An empty key means the first page.
@@ -254,7 +256,8 @@ fn inspect_run(
             let advice = "start such a worker, or correct the task";
             (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice)
         }
-        // Skip prefetched attempts, which are sent to a worker before it has a free slot, because their start time is unknown.
+        // Skip prefetched attempts, because their start time is unknown. A prefetched attempt is sent to a worker before the worker has a
+        // free slot.
         (RunState::Running { .. }, Some(attempt)) if !attempt.is_prefetched && status.shared_queue().is_none() => {
             let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);
             let Some(measure) = describe_slowness(ran_ms, &status.recent) else {
@@ -274,7 +277,8 @@ fn inspect_run(
 }
 
 /// Returns the reason why a run counts as slow, or `None` if it is not slow. A task that has never finished has no usual duration to
-/// compare with. Its run counts as slow if it has exceeded `WAIT_MS_MAX` and the latest occurrence was skipped.
+/// compare with. A run of such a task counts as slow if it has lasted longer than `WAIT_MS_MAX` and the task's latest occurrence was
+/// skipped.
 fn describe_slowness(ran_ms: u64, recent: &RecentActivity) -> Option<String> {
     let Some(usual_ms) = recent.usual_ms else {
         let has_skipped = recent.strip.outcomes().next() == Some(OccurrenceOutcome::Skipped);

@@ -1,6 +1,6 @@
 //! Detects stalled application queues. A queue is stalled if due runs have been waiting for five minutes and no run has ended in that time.
 //!
-//! The check looks for this symptom because there are too many possible causes: a worker can be connected and still get nothing done. A run
+//! A stall has too many possible causes to test for each of them. For example, a worker can be connected and still get nothing done. A run
 //! waits in a [line](Run::queue_line), which is its queue or its group. For each line, one waiting run is remembered as the *witness*, so
 //! that a check need not read the whole backlog.
 //!
@@ -23,13 +23,13 @@ use sched_core::text::shortened_to;
 use sched_core::{StorageFault, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A snoozed run counts as waiting if its next start is within this many milliseconds of the current time. This catches jobs that a worker
-/// does not recognize, because the worker snoozes such jobs for half this time.
+/// A snoozed run counts as waiting if its next start is within this many milliseconds of the current time. A worker that does not recognize
+/// a job snoozes it for half this duration, so such jobs count as waiting.
 const SHORT_SNOOZE_MS_MAX: i64 = 10_000;
 /// Limits for a stall report: how many runs in progress are read, and how many of them are listed by name.
 const HOLDERS_READ_MAX: usize = 2000;
 const HOLDERS_NAMED_MAX: usize = 3;
-/// A stall report quotes the reason why the waiting run's last attempt ended. This is the maximum length of that quote.
+/// A stall report says why the waiting run's last attempt ended. That reason is truncated to this many characters.
 const REASON_CHARS_MAX: usize = 200;
 
 /// The lines (queues and groups) in which a run is waiting, keyed by line id.
@@ -41,7 +41,8 @@ struct Line {
     /// The reason why the last attempt of the `witness` run ended. It is copied here because the run's record has no reason while the next
     /// attempt is running.
     reason: String,
-    /// Start of the current period without progress, in which this line has had waiting runs but no run has ended.
+    /// Start of the current period without progress. Since this time, the queue or group has had waiting runs, but none of its runs has
+    /// ended.
     since: Timestamp,
     /// The time at which the last stall ended. It is cleared once the queue or group has made progress for five minutes.
     resumed_at: Option<Timestamp>,
@@ -64,8 +65,8 @@ impl Line {
 }
 
 impl Lines {
-    /// Rebuilds the set of lines (queues and groups) in which a run is waiting. It checks the waiting runs remembered from the last round,
-    /// the first ready and blocked runs, and the unfinished runs in `page`.
+    /// Rebuilds the set of lines in which a run is waiting. A line is a queue or a group. This method looks for waiting runs in three
+    /// places: the runs remembered from the last round, the first ready and blocked runs, and the unfinished runs in `page`.
     pub(super) fn update(
         &mut self,
         view: &impl View,
@@ -116,7 +117,7 @@ impl Lines {
     }
 
     /// Returns one report for each queue that is stalled or is recovering from a stall. A queue is skipped if its waiting run is ready but
-    /// has no suitable worker, because that is reported separately.
+    /// has no suitable worker, because the lack of a worker is reported as a separate problem.
     pub(super) fn report_stalls(
         &self,
         view: &impl View,
@@ -211,7 +212,7 @@ fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report
     })
 }
 
-/// Returns the workers that could take the waiting run `witness`, and the other runs that occupy their slots.
+/// Returns the workers that could take the waiting run `witness`, and the other runs that occupy these workers' slots.
 fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Vec<Run>), StorageFault> {
     let (demands, mut workers, mut holders) = (WorkerRequirements::from_run(witness), Vec::new(), Vec::new());
     for (id, session) in state::sessions(view)? {
@@ -225,8 +226,8 @@ fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Ve
     Ok((workers, holders))
 }
 
-/// Lists the oldest runs in `holders` by name, for a stall report. Runs from other namespaces are only counted, because the recipient is
-/// not allowed to see them.
+/// Lists the oldest runs in `holders` by name, for a stall report. Runs from other namespaces are only counted, because the report's
+/// recipient is not allowed to see them.
 fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Result<String, StorageFault> {
     holders.sort_by_key(|run| run.attempts.last().map(|attempt| attempt.token));
     let own = holders.iter().filter(|run| run.namespace == namespace);

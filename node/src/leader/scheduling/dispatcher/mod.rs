@@ -1,11 +1,11 @@
 //! The dispatcher records workers' reports, and assigns ready runs to free slots.
 //!
 //! Each round, or batch, does both in one log entry: it records the results, then assigns new runs to the freed slots. While one batch is
-//! being committed, the next batch fills up. Under load, many runs therefore share one entry, while a single run is not delayed. If results
-//! arrive frequently, the dispatcher holds a result back for the next log entry, unless something is waiting for that result.
+//! being committed, the next batch fills up. So many runs share one entry under load, but on an idle cluster a run does not have to wait.
+//! If results arrive frequently, the dispatcher holds a result back for the next log entry, unless something is waiting for that result.
 //!
-//! Effects tell the dispatcher which runs have become ready, and which attempts have begun and ended. It therefore reads only the
-//! partitions of the ready list that have changed ([`ready`]).
+//! The effects of applied commands tell the dispatcher which runs have become ready, and which attempts have begun and ended. It therefore
+//! reads only the partitions of the ready list that have changed ([`ready`]).
 
 mod ready;
 
@@ -38,7 +38,8 @@ const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum number of batches that may be held back so that they can share a log entry with later commands. They do not count towards
 /// [`BATCHES_IN_FLIGHT_MAX`].
 const DEFERRED_BATCHES_MAX: usize = 256;
-/// Workers' results count as frequent if batches start less than this far apart. Only frequent results may be delayed to share a log entry.
+/// If two batches start within this time of each other, workers' results count as frequent. The dispatcher may delay results only while
+/// they are frequent. The delay lets several results share a log entry.
 const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between full scans of the ready list. Normally, effects from `apply` announce every ready run. The scan is a safety net in case
 /// an effect is missing.
@@ -60,7 +61,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut 
             batch = effects.recv() => received = Some(match batch {
                 Ok(batch) => Ok(batch),
                 Err(RecvError::Lagged(missed)) => Err(TryRecvError::Lagged(missed)),
-                // The replica has stopped, and this duty will be stopped soon.
+                // The replica has stopped. Just wait, because all leader duties, including this loop, will be stopped soon.
                 Err(RecvError::Closed) => std::future::pending().await,
             }),
             // This call never sees a closed queue, because the `LeaderTerm` holds the sender until this duty is stopped.
@@ -188,8 +189,8 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
     }
 }
 
-/// The reports and assignments that are proposed together. After the proposal, it holds only the reports to retry and the assignments that
-/// failed.
+/// A batch of reports and assignments that are proposed together. Once the batch has been proposed, it holds only the reports that must be
+/// retried and the assignments that failed.
 struct DispatchBatch {
     reports: Vec<Report>,
     planned: Vec<PlannedAssignment>,
@@ -204,8 +205,8 @@ fn plan_dispatch_batch(
     waiting: &mut Vec<Report>,
 ) -> DispatchBatch {
     let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_PER_BATCH_MAX)).collect();
-    // Free the slots of the ended attempts now, so that this batch can reuse them. This is safe because the worker has already freed them,
-    // and the log entry applies the reports before the assignments.
+    // Free the slots of the ended attempts now, so that this batch can reuse them. Reuse is safe, because the slots are already free on the
+    // worker, and the batch's reports are applied before its assignments.
     for report in reports.iter().filter(|report| report.kind.ends_attempt()) {
         slots.release(report.session, report.run, Some(report.token));
     }
@@ -242,8 +243,8 @@ async fn propose_dispatch_batch(
     let reports = reports::answer_all(term, &term.reports, reports, results);
     let count = planned.len();
     let planned = unassigned_items(term, planned, assigned).await;
-    // Pause before retrying, to avoid a busy loop, for example when a worker's token has just expired. No pause is needed for runs that
-    // their group's limit has blocked, because they are not retried.
+    // Pause before retrying, to avoid a busy loop if every try is rejected. That happens, for example, if a worker's token has expired.
+    // Runs that are blocked by their group's limit need no pause, because they are not retried.
     let is_ready = |planned: &PlannedAssignment| {
         let run = state::read_run(&term.replica.shared_view(), planned.item.run).or_stop();
         run.is_some_and(|run| run.state.is_ready())

@@ -47,10 +47,10 @@ const SLEEP_MAX: Duration = Duration::from_secs(5);
 
 /// While working through a backlog, the ticker pauses at most this long between batches to let the workers take the new runs.
 const WORKER_CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(150);
-/// How often the ticker checks whether the workers have taken the new runs, while it pauses between batches.
+/// During a pause between batches, the ticker checks at this interval whether the workers have taken the new runs.
 const WORKER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
-/// Maps each priority to its *head*, which is a lower bound on the due times of its entries in the waiting queue.
+/// Maps each priority to a time called its *head*. No entry with that priority in the waiting queue is due before this time.
 type EarliestDueByPriority = BTreeMap<i8, Timestamp>;
 
 /// Returns the highest priority that may have a due entry.
@@ -89,7 +89,8 @@ impl TickerWaker {
         }
     }
 
-    /// Removes and returns the priorities whose earliest due time has been reached. The ticker puts the updated times back after its batch.
+    /// Removes and returns the priorities whose earliest due time has been reached. After the ticker has processed a batch, it stores these
+    /// priorities again with their new due times.
     fn take_due_priorities(&self, now: Timestamp) -> EarliestDueByPriority {
         self.heads.lock().extract_if(.., |_, head| *head <= now).collect()
     }
@@ -111,15 +112,16 @@ struct DueBatch {
     /// Runs that the items in `fires` will create and that can start immediately.
     first_runs: Vec<(RunId, WorkerRequirements)>,
     dues: Vec<RunId>,
-    /// Commands that resume a task whose pause is over, or that record the result of a retried search for a next run time.
+    /// The other commands in the batch. Each one either resumes a task whose pause is over, or stores the result of searching again for a
+    /// task's next run time.
     others: Vec<Command>,
     /// Whether more entries are due than fit into this batch.
     full: bool,
-    /// Whether the batch handles some task's occurrences only up to a time in the past. If so, that task's next occurrence may already be
-    /// due.
+    /// Whether at least one task will still be behind after this batch, because its occurrences were planned only up to a time in the past.
+    /// That task's next occurrence may already be due.
     behind: bool,
-    /// Whether a burst is in progress according to the tables. A burst is a backlog that spans several batches. If true, this batch
-    /// continues or ends the burst.
+    /// Whether the tables say that a burst (a backlog that spans several batches) is in progress. If so, this batch continues or ends the
+    /// burst.
     in_burst: bool,
     /// Number of ready runs before this batch.
     ready: u64,
@@ -163,8 +165,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
         sleep_until_due(&term.clock, wake).await;
         let (began, now) = (Instant::now(), term.clock.now());
-        // Take the due times before opening a view of the tables, so that the view includes the queue entries that are due at those times.
-        // Due times that are added later are handled in the next batch.
+        // Take the due times from `wake` first, and only then open a view of the tables. This order ensures that the view contains the
+        // queue entries for those times. The next batch handles any due times that are added to `wake` later.
         let heads = wake.take_due_priorities(now);
         let view = term.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
@@ -172,7 +174,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let selection = if began < turn_at { Selection::Front } else { Selection::OtherNamespaces };
         let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
         let Ok((round, kept)) = planned else {
-            // Planning panicked, and `offload` has logged the panic. Continue with a new planner, which only loses cached data.
+            // Planning panicked, and `offload` has logged the panic. Continue with a new planner. The old planner held only cached data.
             planner = Planner::new(term.zones.clone());
             wake.merge_earliest_due_times(heads);
             tokio::time::sleep(RETRY_DELAY).await;
@@ -206,9 +208,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Pauses between the batches of a backlog, so that workers can finish the runs already created. This saves a fifth of the cost, because a
-/// run that ends soon after its creation is written to the database only once and never read back. There is no pause if work with a higher
-/// priority is due, or if the workers are eight or more batches behind.
+/// Pauses between the batches of a backlog, so that workers can finish the runs already created. Pausing cuts the cost of processing the
+/// backlog by a fifth, because a run that ends soon after its creation is written to the database only once and never read back. There is
+/// no pause if work with a higher priority is due, or if the workers are eight or more batches behind.
 async fn wait_for_workers_to_catch_up(
     shared: &SharedNodeState,
     wake: &TickerWaker,
@@ -300,7 +302,7 @@ async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutco
     }
 }
 
-/// Reserves free worker slots for as many of the runs as possible. If the runs belong to several namespaces, it reserves nothing, and the
+/// Reserves free worker slots for as many of the runs as possible. If the runs belong to several namespaces, no slots are reserved, and the
 /// dispatcher shares the slots fairly instead.
 fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
     if runs.windows(2).any(|pair| pair[0].1.namespace != pair[1].1.namespace) {
@@ -309,7 +311,8 @@ fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, WorkerRequirements)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
-        // The run id is only a prediction. Skip it if a manually triggered run has taken that id meanwhile.
+        // The run does not exist yet, so its id is only a prediction. Reserve no slot if a manually triggered run has taken that id
+        // meanwhile.
         if slots.holds(session, run) {
             return None;
         }
@@ -390,7 +393,8 @@ impl Planner {
                     self.plan_entry(view, entry, firing_since, now, &mut round)?;
                 }
             }
-            // Mark the batch as full, because the skipped entries at the front of the queue are still due.
+            // Mark the batch as full to signal that more work remains. This batch skipped the entries at the front of the queue, and they
+            // are still due.
             return Ok(DueBatch { full: true, heads, ..round });
         }
         for (priority, head) in heads.into_iter().rev() {
@@ -467,12 +471,13 @@ impl Planner {
         let calendars = self.calendars.for_task(view, &*self.zones, &status)?;
         let alone = |why: &dyn std::fmt::Display| {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
-            // Plan only the occurrence that is due now. Later occurrences are found when the search is retried successfully.
+            // Plan only the occurrence that is due now, and search for the next run time again later. The following occurrences are handled
+            // once that search succeeds.
             let NextRun::At(cursor) = status.next else { return None };
             plan_single_occurrence(id, &status, &calendars, retry_search_later(cursor, now), as_of)
         };
         let item = if status.kind != ScheduleKind::Periodic {
-            // Skip the check for a grace period unless the task is late, because the check must read the task's definition.
+            // Finding out whether the task has a grace period requires reading its definition. So do that only if the task is late.
             let in_time = decision_time_without_grace(&status, now);
             let is_spared = in_time < as_of && state::task(view, id)?.is_some_and(|task| !task.spec.has_grace_period());
             let as_of = if is_spared { in_time } else { as_of };
@@ -535,7 +540,7 @@ impl Planner {
         Ok(found.unwrap_or_else(|| (retry_search_later(now, now), None)))
     }
 
-    /// Resumes a search for a task's next run time that was abandoned earlier. It continues after `searched_until`.
+    /// Resumes an abandoned search for a task's next run time. The search continues after `searched_until`.
     fn resume_next_run_search(
         &mut self,
         view: &impl View,
@@ -583,8 +588,8 @@ fn immediately_assignable_runs(
     firing_since: Timestamp,
 ) -> impl Iterator<Item = (RunId, WorkerRequirements)> {
     let idle = status.live.is_empty() && status.deferred.is_empty();
-    // Leave a run to the dispatcher if it needs capacity in a group, or if it must wait its turn while the task catches up on missed
-    // occurrences.
+    // Some runs cannot be assigned right away, and are left to the dispatcher. This applies if a run needs capacity in a group, or if it
+    // must wait its turn while the task catches up on missed occurrences.
     let policy = &status.policy.run;
     let missed = |at: &&Timestamp| {
         status.kind == ScheduleKind::Periodic && firing_since.millis_since(**at) >= MISSED_THRESHOLD_MS

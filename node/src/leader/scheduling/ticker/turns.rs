@@ -5,7 +5,8 @@
 //! called a *turn*.
 //!
 //! The queue's keys do not contain the namespace, so a turn scans a limited number of due entries, and the next turn continues from there.
-//! The scan goes backwards in time. A fired task moves to a later due time, so it cannot keep the scan from finishing.
+//! The scan goes backwards in time. A fired task moves to a later due time, which the scan has already passed, so such tasks cannot keep
+//! the scan from finishing.
 
 use super::{EarliestDueByPriority, decode_entry, read_waiting_status};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
@@ -18,8 +19,8 @@ use std::time::Duration;
 /// Interval between turns. A turn is a batch reserved for the namespaces that are waiting behind another namespace's backlog. The first
 /// turn comes one interval after the backlog begins.
 pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of due entries that one turn scans to find tasks that wait behind another namespace's backlog. Each scanned entry costs a
-/// read, even if only one namespace exists.
+/// Maximum number of due entries that are scanned in one turn. The scan looks for tasks that wait behind another namespace's backlog. Each
+/// scanned entry costs a read, even if only one namespace exists.
 const SEARCHED_ENTRIES_MAX: usize = 4 * ITEMS_PER_COMMAND_MAX;
 
 /// State of the scan for due entries that wait behind another namespace's backlog.
@@ -30,8 +31,8 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// Returns the next due entries, skipping the namespace that is at the front of the queue. The result alternates between namespaces for
-    /// fairness, because only its first entries may fit into the batch.
+    /// Returns the next due entries in the waiting queue, except those that have the same namespace as the queue's first entry. The result
+    /// alternates between namespaces, so that it is fair even if only its first part fits into the batch.
     pub(super) fn next_entries(
         &mut self,
         view: &impl View,

@@ -27,9 +27,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-/// Longest time that the leader holds a poll open while the worker has attempts. It must be short, because the worker counts its lease from
-/// the moment it sent the last poll that the leader confirmed. The next confirmation can take twice this time: one wait for that poll, and
-/// one for the next.
+/// Longest time that the leader holds a poll open while the worker has attempts. The wait must be short, because the worker's lease has to
+/// outlast two such waits: the lease starts when the worker sends a poll, and is renewed only by the reply to the following poll.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Maximum total size of the runs that one poll reply tells a worker to start. The limit lets the reply arrive in time even over a slow
 /// network. The remaining runs are sent in the next reply.
@@ -111,8 +110,8 @@ pub(super) struct PolledConnection {
     messages: mpsc::Receiver<Result<ToWorker, Status>>,
     /// True until the first poll on this connection is answered.
     is_new: bool,
-    /// Whether the last reply freed a slot, which makes it likely that the worker gets a new run. If so, the next poll's quorum check
-    /// starts at once, so that the run does not have to wait for it.
+    /// Whether the worker is likely to get a new run, because the last reply freed one of its slots. If so, the leader starts the quorum
+    /// check as soon as the next poll arrives, so that the check does not delay the new run.
     expects_start: bool,
     /// Sequence number of the newest poll for which a quorum has confirmed this node's leadership.
     confirmed_seq: Option<u64>,
@@ -160,7 +159,8 @@ impl PolledConnection {
     }
 
     /// Handles a poll as if it were a stream message. The reply waits until there is something to tell the worker, or the poll's wait time
-    /// is over. In both cases, a quorum must first confirm this leader. The future is safe to cancel at any await point.
+    /// is over. Before any reply is sent, a quorum must confirm that this node is still the leader. The future is safe to cancel at any
+    /// await point.
     pub(super) async fn answer(&mut self, mut poll: Poll) -> Result<PollReply, Status> {
         // Do not hold the first poll open, because a worker that has just found the leader needs a prompt reply to renew its lease.
         let until = Instant::now() + if self.is_new { Duration::ZERO } else { poll.longest_wait() };
@@ -193,8 +193,8 @@ impl PolledConnection {
         Err(closed_error())
     }
 
-    /// Closes the session. It first rejects, on the worker's behalf, the attempts that the worker never received. Otherwise an attempt that
-    /// already has permission to start would become LOST.
+    /// Closes the session. If the worker never received some of its attempts, this method first rejects them on the worker's behalf.
+    /// Otherwise, those that already had permission to start would become LOST.
     async fn leave(&mut self, mut poll: Poll) -> Result<(), Status> {
         poll.ended.extend(self.offered.keys());
         let refuse = |key| pb::Nack { attempt: Some(to_wire(key)), reason: "it has left".to_owned() };
@@ -210,8 +210,8 @@ impl PolledConnection {
     /// Records which attempts the worker has, and converts the poll into the equivalent stream message.
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
         let view = self.term.replica.shared_view();
-        // Check newly listed attempts against the tables. The session may have been opened by an older, delayed poll that did not list
-        // these attempts.
+        // If the worker lists an attempt for the first time, check in the tables whether that attempt may continue. Opening a session does
+        // the same check, but this session may have been opened by an older, delayed poll that did not list the attempt.
         for key @ (token, run) in poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key)) {
             let run = state::read_run(&view, *run).or_stop();
             if decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
@@ -267,8 +267,8 @@ impl PolledConnection {
         }
     }
 
-    /// Stores a message from the leader for the next poll reply. Grants (permissions to start) are not stored and only wake the waiting
-    /// poll, because `find_starts` reads them from the tables.
+    /// Stores a message from the leader for the next poll reply. A grant (permission to start an attempt) only wakes the waiting poll.
+    /// Grants need not be stored, because `find_starts` reads them from the tables.
     fn receive(&mut self, message: ToWorker, poll: &Poll) {
         self.confirmed_seq = self.confirmed_seq.max(message.heartbeat_ack.map(|ack| ack.seq));
         self.recorded.extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
@@ -289,13 +289,13 @@ impl PolledConnection {
         !self.recorded.is_empty() || self.stopping.values().any(|is_told| !is_told) || self.readers.has_new()
     }
 
-    /// Returns the offered attempts that may start according to the tables. For attempts that still need a grant (permission to start), it
-    /// requests the grant.
+    /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also requests a grant (permission to start)
+    /// for the attempts that still need one.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
         let (mut start, mut bytes, mut message) = (Vec::new(), 0, FromWorker::default());
         let view = self.term.replica.shared_view();
-        // Request no grants during the poll that created the session. That poll may have been delayed until after its worker left, and a
-        // run with a grant (permission to start) would then become LOST.
+        // Do not request grants (permissions to start) during the poll that created the session. That poll may have arrived late, when its
+        // worker had already left. Any run that got a grant would then become LOST.
         let may_grant = !self.is_new || self.worker.opened_at_position != self.worker.session.0;
         let has_several = self.running.len() + self.offered.len() > 1;
         self.offered.retain(|key @ (token, run), offer| {

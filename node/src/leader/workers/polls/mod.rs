@@ -38,8 +38,8 @@ const RETRY_AFTER_MS: u64 = 1000;
 
 /// Identifies an attempt. The token comes first, so that attempts sort in the order in which they were assigned.
 type AttemptKey = (AttemptToken, RunId);
-/// Identifies a polling worker by its principal and journal id. If the worker switches to another access token, it must therefore reopen
-/// its session, and `apply` checks its rights again.
+/// Identifies a polling worker by its principal and journal id. Because the key includes the principal, a worker that switches to another
+/// access token must reopen its session. `apply` then checks the worker's rights again.
 type PollerKey = (Principal, u128);
 /// A polling worker's connection. The mutex lets only one poll use it at a time.
 type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
@@ -72,8 +72,8 @@ pub(crate) async fn answer(leadership: &Leadership, caller: Caller, request: Pol
     let ended = CancellationToken::new();
     let _ends_with_this_call = ended.clone().drop_guard();
     let connection = register_poll(&term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
-    // Spawn a task, so that a cancelled call cannot interrupt the opening of a session: a session that is not in the registry would never
-    // expire.
+    // Do the work in a separate tokio task, so that cancelling the call cannot leave a session half opened. Such a session would be missing
+    // from the registry, and so would never expire.
     let answered = tokio::spawn(async move {
         let mut slot = ended.run_until_cancelled(connection.lock()).await.ok_or_else(replaced_error)?;
         let connection = match slot.take().filter(|connection| connection.can_serve(&poll)) {
@@ -119,8 +119,8 @@ fn register_poll(
     Ok(connection)
 }
 
-/// Drops a worker's connection once the worker has stopped polling. The worker counts as stopped if its newest poll has finished at one
-/// check, and no newer poll has arrived by the next check.
+/// Drops a worker's connection once the worker has stopped polling. This function checks periodically. The worker counts as stopped if one
+/// check finds that its newest poll has finished, and the next check finds no newer poll.
 async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _permit: Permit) {
     let mut last_ended = None;
     loop {

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long to wait for a worker's output before assuming that none exists. This is added to the wait time that the reader requested.
+/// How long to wait for a worker to send a run's output before assuming that there is no output. This timeout is added to the wait time
+/// that the reader requested.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Reader {

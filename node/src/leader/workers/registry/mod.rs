@@ -33,19 +33,18 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The lease duration that the leader enforces. It is longer than the duration announced to workers: it allows for clock rates that differ
 /// by up to 1 %, and adds a safety margin.
 const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
-/// When all workers reconnect at once, each lease is extended by this time multiplied by the number of sessions. The leader needs about
-/// half of this time to accept one connection.
+/// Extra lease time that workers get when they all reconnect at once, per session in the cluster. For example, with 1000 sessions, every
+/// lease is extended by 2 s. The value is about twice the time that the leader needs to accept one connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
 /// If a worker has been silent for this long, it has missed a heartbeat.
 const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
-/// If two quorum confirmations are further apart than this, this node was frozen or had no quorum. The gap then does not count against the
-/// workers' leases.
+/// Longest normal gap between two quorum confirmations. A longer gap means that this node was frozen or had no quorum, so the gap does not
+/// count against the workers' leases.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
-/// While a worker is silent, the leader regularly commits how long the silence has lasted, so that a new leader can keep counting from
-/// there. This is the interval between these commits.
+/// Interval at which the leader commits how long a worker has been silent. A new leader keeps counting from the last committed value.
 const WORKER_SILENCE_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before a new leader first commits how long a worker has been silent. It is short, so that the recorded silence keeps growing even
-/// if leaders change often.
+/// The leader regularly commits how long a worker has been silent. This constant is the delay between the leader's election and the first
+/// such commit. It is short, so that the committed value keeps growing even if leaders change often.
 const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
 
 /// Session state that only the leader has.
@@ -94,8 +93,8 @@ struct SessionEntry {
     link: Option<Arc<Link>>,
 }
 
-/// A worker slot that is reserved for a run whose id is not known yet. Drop the reservation when the proposal that creates the run has been
-/// answered. From then on, the assigned attempt occupies the slot.
+/// A worker slot that is reserved for a run whose id is not known yet. The caller proposes the command that creates the run, and must drop
+/// the reservation when the reply arrives. From then on, the assigned attempt occupies the slot.
 pub(crate) struct Reservation<'a> {
     registry: &'a WorkerRegistry,
     pub(crate) session: SessionId,
@@ -103,7 +102,8 @@ pub(crate) struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        // Do not free the slot here. The dispatcher frees it after it has processed the proposal's effects, which include the new attempt.
+        // Do not free the reserved slot here. The dispatcher first processes the effects of the assignment, which make the new attempt
+        // occupy a slot, and only then frees the reservation.
         self.registry.state.lock().ended_reservations.push(self.session);
         self.registry.slots_changed.notify_one();
     }
@@ -127,14 +127,15 @@ impl Lease {
         Self { since, before: Duration::ZERO, due: LEASE_WITH_MARGIN, expired: false }
     }
 
-    /// Returns a full lease plus extra time per session, because a worker may have to wait while all other workers reconnect.
+    /// Returns a lease that is longer than usual, because a worker may have to wait while all other workers reconnect. The extra time is
+    /// proportional to the number of sessions.
     fn with_reconnect_time(since: Duration, sessions: usize) -> Self {
         let wait = RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
         Self { due: LEASE_WITH_MARGIN.saturating_add(wait), ..Self::with_full_duration(since) }
     }
 
-    /// Returns an expired lease for a worker that had already lost contact under an earlier leader. The time without contact continues from
-    /// the value that this earlier leader recorded in `silence`.
+    /// Returns an expired lease for a worker that had already lost contact under an earlier leader. `silence` says how long the worker had
+    /// been silent by then, and the new leader continues counting from that value.
     fn from_recorded_silence(since: Duration, silence: WorkerContactLoss) -> Self {
         let before = Duration::from_millis(silence.ms);
         Self { since, before, due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY), expired: true }
@@ -186,7 +187,7 @@ pub(crate) struct WorkerRegistry {
     state: Mutex<State>,
     /// Notified when a heartbeat waits for confirmation.
     pub(crate) beat: Notify,
-    /// Notified when a heartbeat must be confirmed without delay, because the reply to a polling worker is waiting for it.
+    /// Notified when a heartbeat must be confirmed without delay, because the reply to a polling worker is waiting for the confirmation.
     pub(crate) urgent_beat: Notify,
     /// Notified when a slot was freed outside of the dispatcher.
     pub(crate) slots_changed: Notify,
@@ -233,8 +234,8 @@ impl WorkerRegistry {
 
     /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if this leader's term is over.
     ///
-    /// `view` is called while the lock is held, so that the tables it returns are at least as current as the in-memory state of the
-    /// workers' slots.
+    /// This method calls `view` while it holds the registry's lock, so that the returned tables are at least as current as the in-memory
+    /// state of the workers' slots.
     pub(crate) fn attach_link<V: View>(
         &self,
         id: SessionId,
@@ -268,8 +269,8 @@ impl WorkerRegistry {
     }
 
     /// Returns the sessions of other connected workers that have the same name and serve the same namespaces. Disconnected sessions are
-    /// ignored, because the same worker may be returning with a new journal. `apply` resolves name conflicts between workers that serve
-    /// different namespaces.
+    /// ignored, because such a session may belong to this same worker, which is now returning with a new journal. `apply` resolves name
+    /// conflicts between workers that serve different namespaces.
     pub(crate) fn namesakes(&self, worker: &str, journal: u128, namespaces: &AllowList) -> Vec<SessionId> {
         let state = self.state.lock();
         let is_namesake = |entry: &SessionEntry| {
@@ -300,7 +301,7 @@ impl WorkerRegistry {
         })
     }
 
-    /// Restarts the lease of a session that was opened again while it was being expired.
+    /// Restarts a session's lease. This is needed if the worker reopened the session while the leader was expiring the session.
     pub(crate) fn restart_lease(&self, id: SessionId, opened_at_position: AttemptToken) {
         if let Some(entry) = self.state.lock().sessions.get_mut(&id)
             && entry.params.opened_at_position <= opened_at_position
@@ -310,8 +311,8 @@ impl WorkerRegistry {
         }
     }
 
-    /// Schedules the next `SessionExpire` for an expired session that still exists because some of its attempts have longer leases. Also
-    /// closes the connection, so that the worker must reopen the session.
+    /// Schedules the next `SessionExpire` for a session whose lease has expired. Such a session is kept while some of its attempts have
+    /// longer leases. This method also closes the connection, so that the worker must reopen the session.
     pub(crate) fn schedule_next_expiry(
         &self,
         id: SessionId,
@@ -388,10 +389,9 @@ impl WorkerRegistry {
         Some(Reservation { registry: self, session })
     }
 
-    /// Stores an attempt's progress. To bound memory use, the report is ignored unless the run could be occupying one of the session's
-    /// slots.
+    /// Stores an attempt's progress. To bound memory use, progress is stored only if the run could be occupying one of the session's slots.
     ///
-    /// A [`Reservation`] counts as such a slot, because the worker can report progress before the dispatcher has seen the assignment.
+    /// A slot held by a [`Reservation`] also counts, because the worker can report progress before the dispatcher has seen the assignment.
     pub(crate) fn record_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
         let mut state = self.state.lock();
         let Some(entry) = state.sessions.get_mut(&id) else {
@@ -422,7 +422,7 @@ impl WorkerRegistry {
         std::mem::take(&mut self.state.lock().beats)
     }
 
-    /// Extends the leases for confirmed heartbeats and acknowledges them to the workers.
+    /// For each confirmed heartbeat, extends the session's lease and sends an acknowledgement to the worker.
     pub(crate) fn confirm_heartbeats(&self, beats: BTreeMap<SessionId, PendingHeartbeat>) {
         let mut state = self.state.lock();
         state.record_quorum(self.clock.since_boot());
@@ -554,7 +554,7 @@ pub(crate) fn redirect_message(leader: String) -> ToWorker {
 #[cfg(test)]
 mod tests;
 
-/// Returns the message that ends a connection, and tells its worker when to open its session again.
+/// Returns a message that ends a worker's connection. The message tells the worker how long to wait before opening a session again.
 pub(crate) fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
     ToWorker {
         refused: Some(Refused { reason: reason.into(), retry_after_ms, new_journal: false }),

@@ -94,8 +94,8 @@ impl SessionEntry {
         (has_place && !self.is_drained && !has_lone_run).then_some((self.free_slots() == 0, self.used_slots(), id))
     }
 
-    /// Drops the progress reports of runs that occupy no slot. Does nothing while a slot is reserved, because the reservation may belong to
-    /// such a run.
+    /// Drops the progress reports of runs that occupy no slot. Does nothing while a slot is reserved, because one of these runs may be
+    /// about to get the reserved slot.
     fn forget_progress_of_runs_without_slot(&mut self) {
         if self.reserved == 0 {
             self.progress.retain(|run, _| self.held.contains_key(run));
@@ -181,8 +181,9 @@ impl Slots<'_> {
         best.map(|(_, id)| id)
     }
 
-    /// Returns the least loaded worker that meets `demands` and can prefetch a run, that is, accept it while all slots are busy. Workers
-    /// that match a run in `waiting` are skipped, because that run needs their next free slot.
+    /// Returns the least loaded worker that meets `demands` and can prefetch a run. To prefetch is to accept a run while all slots are
+    /// busy. `waiting` holds the requirements of runs that are waiting for a slot. If a worker could take one of those runs, it is skipped,
+    /// because that run should get its next free slot.
     pub(in crate::leader) fn choose_to_prefetch(
         &self,
         demands: &WorkerRequirements,
@@ -228,9 +229,9 @@ impl Slots<'_> {
         self.0.shares.namespaces.standing(namespace)
     }
 
-    /// Whether a run with these requirements must wait even if slots are free. It must wait if its namespace has reached its limit. A
-    /// backfill run must also wait if it would take the last free slot while a similar backfill run already has a slot. Runs are similar if
-    /// they have the same namespace, queue, required labels and required worker.
+    /// Whether a run with these requirements must wait even if slots are free. Any run must wait if its namespace has reached its limit on
+    /// running runs. A backfill run must also wait if it would take the last free slot while a similar backfill run already has a slot.
+    /// Runs are similar if they have the same namespace, queue, required labels and required worker.
     pub(in crate::leader) fn is_beyond_share(&self, demands: &WorkerRequirements) -> bool {
         let shares = &self.0.shares;
         let is_reached = |most: u64| shares.namespaces.held_by(QuotaKey::from_name(&demands.namespace)) as u64 >= most;
@@ -242,8 +243,8 @@ impl Slots<'_> {
             || (demands.is_backfill && shares.backfills.held_by(backfill_key(demands)) > 0 && !leaves_a_slot())
     }
 
-    /// Loads each namespace's limit on running runs. If there were no limits before, it also reloads all attempts from the tables, so that
-    /// runs on workers that have not yet connected to this leader are counted.
+    /// Loads each namespace's limit on concurrent runs. If there were no limits before, this also reloads all attempts from the tables. The
+    /// reload ensures that a run is counted even if its worker has not yet connected to this leader.
     pub(in crate::leader) fn load_limits(&mut self, view: &impl View) -> Result<(), StorageFault> {
         let had_none = std::mem::take(&mut self.0.shares.limits).is_empty();
         let limits = state::running_limits(view)?;
@@ -301,8 +302,8 @@ impl Slots<'_> {
         self.0.update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _permits: permits }));
     }
 
-    /// Frees the run's slot if the slot has this `token`. Pass `None` for an assignment that was only planned. The token check protects the
-    /// slot of a later attempt of the same run.
+    /// Frees the run's slot, but only if the slot's token equals `token`. Without this check, the call could free the slot of a later
+    /// attempt of the same run. Pass `None` for an assignment that was only planned.
     pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
         self.0.update_session(id, |entry| {
             if entry.held.get(&run).is_some_and(|slot| slot.token == token) {

@@ -33,7 +33,7 @@ type SortKey = (Timestamp, RunId);
 /// A key that sorts after all runs.
 const SORT_KEY_MAX: SortKey = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
 
-/// A partition of the ready list that may contain runs. Its runs share their worker requirements and priority.
+/// One partition of the ready list, possibly empty. All runs in a partition have the same worker requirements and priority.
 struct ReadyListPartition {
     /// The position at which the next read starts. All ready runs before it are already being assigned.
     head: SortKey,
@@ -47,8 +47,8 @@ pub(super) struct PlannedAssignment {
     place: ReadyPosition,
 }
 
-/// Orders the partitions within a namespace: by priority, then by earliest first run, then by class. The partition with the greatest rank
-/// is served first.
+/// Orders the partitions within a namespace: by priority, then by the due time of each partition's first run (earliest first), then by
+/// class. The partition with the greatest rank is served first.
 type PartitionRank = (i8, Reverse<SortKey>, u64);
 
 /// The partitions that the current batch has yet to examine, grouped by namespace. A partition that was never read has an unknown namespace
@@ -56,8 +56,8 @@ type PartitionRank = (i8, Reverse<SortKey>, u64);
 #[derive(Default)]
 struct Candidates {
     parts: BTreeMap<Option<QuotaKey>, BinaryHeap<PartitionRank>>,
-    /// Namespaces in the order in which they get slots. An entry can be outdated, and `pop` corrects it lazily. That is enough because a
-    /// namespace can only move further back during a batch.
+    /// Namespaces in the order in which they get slots. The rank stored in an entry can be outdated. `pop` corrects the rank only when the
+    /// entry reaches the front. This late correction is safe, because a namespace's rank can only get worse during a batch.
     order: BTreeSet<(Standing, Option<QuotaKey>)>,
 }
 
@@ -99,8 +99,8 @@ pub(super) struct ReadyList {
     by_worker: BTreeMap<String, BTreeSet<PartitionId>>,
     /// Partitions to examine in the next batch, because their first run may fit a free slot.
     changed: BTreeSet<PartitionId>,
-    /// Partitions whose first run must wait for a free slot, because that run cannot be prefetched (sent to a busy worker in advance).
-    /// Later runs must not overtake that run by being prefetched to the same worker.
+    /// Partitions whose first run must wait for a free slot, because that run cannot be prefetched (sent to a busy worker in advance). A
+    /// worker that could take the waiting run must not prefetch later runs, because they would overtake it.
     waiting: BTreeSet<PartitionId>,
     /// Partitions that must wait even if slots are free, because their namespace has used up its share of slots
     /// ([`Slots::is_beyond_share`]).
@@ -127,7 +127,8 @@ fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> 
 }
 
 impl ReadyList {
-    /// Records that a run has become ready. Parent runs are ignored, because the expander creates child runs for them instead.
+    /// Records that a run has become ready. Parent runs are ignored, because they are not assigned to workers. Instead, the expander
+    /// creates their child runs.
     pub(super) fn add(&mut self, place: ReadyPosition) {
         if place.class == PARENT_CLASS {
             return;
@@ -152,7 +153,8 @@ impl ReadyList {
         self.add(latest.unwrap_or(planned.place));
     }
 
-    /// Starts a scan that rediscovers all partitions of the ready list, in case an effect was missed.
+    /// Starts a scan that finds all partitions of the ready list again, in case the dispatcher has missed a notification (an effect) from
+    /// `apply`.
     pub(super) fn start_full_scan(&mut self) {
         self.search = Some(Vec::new());
     }
@@ -185,7 +187,7 @@ impl ReadyList {
         !self.changed.is_empty() || self.search.is_some()
     }
 
-    /// Whether work is left over, so that another batch must start without waiting for a new event.
+    /// Whether work is left over. If so, another batch must start without waiting for a new event.
     pub(super) fn needs_another_batch(&self) -> bool {
         self.is_cut || self.search.is_some()
     }
@@ -228,8 +230,9 @@ impl ReadyList {
             match (session, page.front()) {
                 // No worker is free. The partition is marked as changed again when a slot is freed.
                 (Some(None), _) if waiting.is_empty() => continue,
-                // Earlier runs that wait for a slot may be preventing this partition's runs from being prefetched. Try again in the next
-                // batch, because the earlier runs may have found other workers by then.
+                // No slot is free, and no worker can prefetch this partition's runs (accept them in advance). The only obstacle to
+                // prefetching may be that earlier runs are still waiting for a slot. Those runs may soon find other workers, so try again
+                // in the next batch.
                 (Some(None), _) => {
                     self.waiting.insert(id);
                     continue;
