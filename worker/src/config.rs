@@ -33,8 +33,8 @@ crate::define_settings! {
     /// The file is TOML, and its keys are the field names in `snake_case`. Environment variables use the same names in capitals, with the
     /// prefix `SCHED_`. A flag overrides the environment, and the environment overrides the file.
     pub struct WorkerSettings {
-        /// Folder for all data of this worker: its name, its journal, and the files and output of runs. You must choose the folder
-        /// yourself, so that you do not lose it by mistake.
+        /// Folder for all data of this worker: its name, its journal, and the files and output of runs. There is no default, to
+        /// guard against accidental data loss.
         #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
         pub data_dir: Option<PathBuf>,
 

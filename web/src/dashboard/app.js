@@ -54,8 +54,8 @@ function page() {
       if (old.data !== now.data) old.data = now.data;
       return;
     }
-    // Skip unchanged elements, and run output that is still being streamed. Once the run has ended, the new page contains the final output,
-    // which replaces the streamed text.
+    // Skip unchanged elements. Also skip the output of a run while it is being streamed. Once the run has ended, the new page contains the
+    // final output, which replaces the streamed text.
     if ((old.dataset.own !== undefined && old.parentNode.dataset.follow) || old.isEqualNode(now)) return;
     const kept = old.nodeName === 'DETAILS' ? ['open'] : [];
     for (const { name } of [...old.attributes]) {
