@@ -172,6 +172,8 @@ fn core_dependencies_are_known() {
         "serde_bytes",
         // For the audit log.
         "sha2",
+        // Derives the names of variants, such as reason codes. It does no I/O.
+        "strum",
         "thiserror",
     ]);
     let sources = sources();

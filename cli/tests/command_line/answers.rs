@@ -180,7 +180,7 @@ async fn connect_worker(cluster: &sched_tests::Cluster, queues: &[&str]) -> Fake
 #[tokio::test]
 async fn a_queue_without_workers_is_warned_of() {
     let cluster = start_node().await;
-    let text = b"{name: a, schedule: {every: 1h}, action: {queue: imagess}}";
+    let text = b"{name: a, schedule: {every: 1h}, action: {queue: imagess}, policy: {overlap: allow}}";
     let warning = "no worker serves queue \"imagess\"";
     let enqueued = run_with_input(&cluster, "enqueue -f -", text).await;
     enqueued.assert_stderr_contains(warning);

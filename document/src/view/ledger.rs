@@ -170,7 +170,12 @@ mod tests {
             ranges: vec![span(1, 5, 3, v1::Mark::Missed), span(60, 80, 3, v1::Mark::Missed)],
             is_cut: false,
         };
-        let run = v1::Run { scheduled_at_unix_ms: 40, state: v1::RunState::Running.into(), ..v1::Run::default() };
+        let run = v1::Run {
+            id: Some(v1::RunId { task: 1, number: 1 }),
+            scheduled_at_unix_ms: 40,
+            state: v1::RunState::Running.into(),
+            ..v1::Run::default()
+        };
         let line = v1::LedgerLine {
             at_unix_ms: 90,
             fact: v1::LedgerFact::Missed.into(),

@@ -225,7 +225,7 @@ fn printed_config_parses_to_same_config() {
     let text = to_toml(&config);
     let again: Settings = toml::from_str(&text).unwrap();
     assert_eq!(Config::resolve(again).unwrap(), config);
-    for line in ["# --data-dir, SCHED_DATA_DIR", "# Labels of the worker", "slots = 64"] {
+    for line in ["# --data-dir, SCHED_DATA_DIR", "# Labels of this node's worker", "slots = 64"] {
         assert!(text.contains(line), "{line:?} in\n{text}");
     }
     assert!(to_json(&config).contains("\"labels\":[\"disk=ssd\",\"zone=a\"]"));

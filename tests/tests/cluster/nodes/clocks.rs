@@ -118,7 +118,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         .await?;
         wait_for_leader(cluster, right).await?;
         let status = cluster.cli_ok(&["status"]).await?;
-        ensure!(status.contains("nothing that waits for a time is started"), "{status}");
+        ensure!(status.contains("no scheduled task starts"), "{status}");
         // A relative time would be computed from a clock that may be wrong, permanently.
         let refused = cluster.cli(&["enqueue", "--in", "1s", "--sample", "ok"]).await?;
         ensure!(refused.code != 0 && refused.stderr.contains("do not confirm the leader's"), "{refused}");
