@@ -204,10 +204,13 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     if states.is_empty() {
         return vec![all()];
     }
-    let of_state = |state: &TaskState| {
+    let mut scans = Vec::new();
+    for &state in states {
         let walks = match state {
             TaskState::Spooled => vec![IndexScan::new(Index::Spool, (Vec::new(), END_KEY.to_vec()))],
-            TaskState::Queued => vec![all()],
+            // This state has no index, so one scan of all tasks serves all wanted states. With a separate scan for RUNNING, a recurring task
+            // would be listed twice, or not at all, if its state changed between two pages.
+            TaskState::Queued => return vec![all()],
             TaskState::Running => vec![IndexScan::new(Index::Unfinished, keys::Unfinished::all())],
             TaskState::Failed => list(TaskList::Failed),
             TaskState::Finished => vec![
@@ -216,10 +219,9 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
             ],
             TaskState::Terminated => list(TaskList::Terminated),
         };
-        let state = *state;
-        walks.into_iter().map(move |walk| walk.with_state(state))
-    };
-    states.iter().flat_map(of_state).collect()
+        scans.extend(walks.into_iter().map(|walk| walk.with_state(state)));
+    }
+    scans
 }
 
 /// A position in a task list, which is read by a series of index scans. It holds the number of the current scan, and the last key that this
@@ -508,7 +510,9 @@ mod tests {
             (TaskOrder::Unspecified, &[Terminated], "", &[3]),
             (TaskOrder::Unspecified, &[Finished], "", &[]),
             (TaskOrder::Unspecified, &[Spooled], "", &[]),
-            (TaskOrder::Unspecified, &[Queued, Running, Failed], "", &[1, 6, 5, 4, 2]),
+            (TaskOrder::Unspecified, &[Running, Failed], "", &[5, 4, 2]),
+            // A task keeps its place when a run starts or ends between two pages.
+            (TaskOrder::Unspecified, &[Queued, Running, Failed], "", &[1, 2, 4, 5, 6]),
             // By namespace, then by name; a dequeued task has lost its name.
             (TaskOrder::Name, &[], "", &[4, 6, 5, 2, 1]),
             (TaskOrder::Name, &[], "backup", &[4, 6, 2]),
