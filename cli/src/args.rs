@@ -17,7 +17,9 @@ pub(crate) use definitions::{ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTas
 pub(crate) use import::{Import, ImportArgs, ImportVerb, KubernetesJobRunMode, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb};
-pub(crate) use runs::{Backfill, Cancel, LedgerArgs, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs};
+pub(crate) use runs::{
+    Backfill, CallSelection, Cancel, Dismiss, LedgerArgs, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow, WaitArgs,
+};
 
 use crate::flags::{
     RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, parse_integer, parse_key_value,
@@ -205,7 +207,7 @@ impl Format {
 pub(crate) enum Verb {
     /// Submit a task, or a file of tasks
     Enqueue(Box<Enqueue>),
-    /// List tasks, with their last result and next run
+    /// List tasks with their next run, and jobs with their backlog
     List(ListTasksArgs),
     /// List runs, newest first
     Runs(ListRuns),
@@ -245,25 +247,19 @@ pub(crate) enum Verb {
     Next(NextOccurrencesArgs),
 
     /// Try failed or cancelled runs again, or start a delayed run now
-    #[command(after_help = "Example:\n  schedcli retry 42:3\n  schedcli retry backup")]
-    Retry(RunIdsArgs),
+    Retry(Retry),
     /// Cancel runs that have not ended
     Cancel(Cancel),
     /// Wait until a task or a run has ended
     Wait(WaitArgs),
-    /// List the queues; retry or dismiss their failed jobs
-    #[command(after_help = "Examples:\n  schedcli queues\n  schedcli queues retry shop")]
+    /// List the queues; retry or dismiss their failures
+    #[command(after_help = "Examples:\n  schedcli queues\n  schedcli queues retry images")]
     Queues {
         #[command(subcommand)]
         what: Option<queues::QueuesVerb>,
     },
-    /// Close problems by hand; a problem reopens if its cause recurs
-    #[command(after_help = "Example:\n  schedcli dismiss failing:12")]
-    Dismiss {
-        /// The problems, by the ids that `schedcli status` shows
-        #[arg(value_name = "PROBLEM", required = true)]
-        ids: Vec<String>,
-    },
+    /// Close problems by hand, or give up failed calls of a job
+    Dismiss(Dismiss),
     /// Set the outcome of LOST runs, whose workers never reported a result
     Resolve(ResolveLostRunArgs),
     /// Run tasks for their scheduled times within a past period
@@ -366,7 +362,7 @@ pub(crate) struct Enqueue {
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// With --file: dequeue named tasks that are in the file's namespaces but missing from the file; give `all`, or a label to dequeue only
-    /// tasks with that label
+    /// tasks with that label; jobs of applications stay
     #[arg(long, value_name = "all|K=V", requires = "file", value_parser = parse_prune)]
     pub(crate) prune: Option<PruneSelector>,
     /// Wait until the task has ended; exit with 1 when it failed
@@ -401,6 +397,9 @@ pub(crate) struct Dequeue {
     /// Also cancel the runs that have not ended, which otherwise continue
     #[arg(long)]
     pub(crate) kill: bool,
+    /// Do not ask before the waiting and failed calls of a job are discarded
+    #[arg(long, short)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Args, Debug)]

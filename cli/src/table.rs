@@ -29,9 +29,20 @@ impl Table {
         items: impl IntoIterator<Item = T>,
         row: impl Fn(T) -> [String; N],
     ) -> String {
-        let mut table = Self::new(&header);
+        Self::format_without(&[], header, items, row)
+    }
+
+    /// Like [`Self::format`], but leaves out the columns that are named in `hidden`.
+    pub(crate) fn format_without<T, const N: usize>(
+        hidden: &[&str],
+        header: [&str; N],
+        items: impl IntoIterator<Item = T>,
+        row: impl Fn(T) -> [String; N],
+    ) -> String {
+        let mut table = Self::new(&Vec::from_iter(header.into_iter().filter(|name| !hidden.contains(name))));
         for item in items {
-            table.add_row(row(item));
+            let cells = row(item).into_iter().zip(header);
+            table.add_row(cells.filter(|(_, name)| !hidden.contains(name)).map(|(cell, _)| cell));
         }
         table.render()
     }

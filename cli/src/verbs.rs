@@ -8,6 +8,7 @@ mod alerts;
 mod apply;
 mod backup;
 mod calendar;
+mod calls;
 mod cluster;
 mod compare;
 mod config;
@@ -38,11 +39,10 @@ use sched_client::zones::SystemZones;
 use sched_client::{Client, ClientError, Options, Page, Submission, v1, with_trace};
 use sched_core::Timestamp;
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_core::run::queue::JOB_LABEL;
 use sched_core::schedule::{Calendars, Zones as _, parse_duration};
+use sched_core::task::trace::TraceContext;
 use sched_core::task::validate;
 use sched_core::text::closest_match;
-use sched_core::trace::TraceContext;
 use sched_document::request::RequestScope;
 use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
@@ -199,9 +199,6 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
             hint = suggest_namespace(cluster, name).await;
         }
         if hint.is_none() {
-            hint = suggest_calls_of_job(cluster, name).await;
-        }
-        if hint.is_none() {
             hint = suggest_similar_name(cluster, name).await;
         }
         if let Some(hint) = hint {
@@ -227,20 +224,6 @@ async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<Strin
         flags.push("…".to_owned());
     }
     (!flags.is_empty()).then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
-}
-
-/// Returns a hint if the user gave `QUEUE/JOB` as a task name. Task lists display queue jobs as `QUEUE/JOB`, but that string cannot be used
-/// to look up a task.
-async fn suggest_calls_of_job(cluster: &CommandContext, title: &str) -> Option<String> {
-    let (_, job) = title.split_once('/')?;
-    let request = v1::ListTasksRequest {
-        labels: [(JOB_LABEL.to_owned(), job.to_owned())].into(),
-        limit: 1,
-        ..Default::default()
-    };
-    let tasks = cluster.client.call(request).await.ok()?.tasks;
-    let command = format!("schedcli list --label {JOB_LABEL}={}", tokens::shell_quote(job));
-    (!tasks.is_empty()).then(|| format!("each call of this job is a task: use an id from `{command}`"))
 }
 
 async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<String> {
@@ -305,7 +288,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Sso(verb) => sso::run_sso_command(cluster, &verb).await,
         Verb::Namespace(verb) => namespaces::run_namespace_command(cluster, &verb).await,
         Verb::Channel(verb) => alerts::run_channel_command(cluster, verb).await,
-        Verb::Dismiss { ids } => alerts::dismiss(cluster, &ids).await,
+        Verb::Dismiss(args) => runs::dismiss(cluster, &args).await,
         Verb::Secret(verb) => secrets::run_secret_command(cluster, &verb).await,
         Verb::Audit(args) => audit::audit(cluster, &args).await,
         Verb::Ui(args) => ui::run_ui_command(cluster, &args).await,

@@ -4,7 +4,7 @@
 //! user wants a table.
 
 use crate::table::{Table, escape_line};
-use sched_core::task::{POLICIES, TaskSpec};
+use sched_core::task::POLICIES;
 use sched_core::text::mask_passwords;
 use sched_document::view::{AppliedTaskView, TaskDetails};
 use sched_document::{Document, fields, name};
@@ -66,33 +66,49 @@ fn format_state(state: impl Display, paused: bool) -> String {
     format!("{state}{pause}")
 }
 
-/// Formats a table of tasks. It has a namespace column only if the tasks are in different namespaces.
+/// Formats a table of tasks, and below it a table of jobs. They have a namespace column only if the tasks are in different namespaces.
 pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool) -> String {
     let namespace = |task: &v1::Task| task.spec.as_ref().map(|spec| spec.namespace.clone()).unwrap_or_default();
     let has_namespaces = tasks.windows(2).any(|pair| namespace(&pair[0]) != namespace(&pair[1]));
-    let mut header = vec!["ID", "NAME", "STATE", "LAST", "NEXT RUN", "SCHEDULE", "ACTION"];
-    if has_namespaces {
-        header.insert(1, "NAMESPACE");
-    }
-    let mut table = Table::new(&header);
-    for task in tasks {
-        let (handle, spec) = (v1::TaskReply::from(task), decode_task_spec(task));
-        let schedule = spec.as_ref().map(|spec| spec.schedule.to_string()).unwrap_or_default();
-        let mut row = vec![
+    let hidden: &[&str] = if has_namespaces { &[] } else { &["NAMESPACE"] };
+    let jobs: Vec<_> = tasks.iter().filter_map(|task| Some((task, job::calls_of(task)?))).collect();
+    let others = tasks.iter().filter(|task| job::calls_of(task).is_none());
+    let header = ["ID", "NAMESPACE", "NAME", "STATE", "LAST", "NEXT RUN", "SCHEDULE", "ACTION"];
+    let task_table = Table::format_without(hidden, header, others, |task| {
+        let handle = v1::TaskReply::from(task);
+        let schedule = decode_task_spec(task).map(|spec| spec.schedule.to_string()).unwrap_or_default();
+        [
             task.id.to_string(),
-            or_dash(handle.name.clone().or_else(|| spec.as_ref().and_then(TaskSpec::job_title))),
+            namespace(task),
+            or_dash(handle.name.as_ref()),
             format_task_state(task),
             or_dash(task.recent().find(|outcome| *outcome != v1::Mark::Skipped).map(State)),
             if is_wide { or_dash(next_run_time(task.next_run)) } else { or_dash(format_next_run(&handle)) },
             if is_wide { schedule } else { time::localize_instants(&schedule, &handle.zone) },
             task.action_line(),
-        ];
-        if has_namespaces {
-            row.insert(1, namespace(task));
-        }
-        table.add_row(row);
+        ]
+    });
+    let header =
+        ["ID", "NAMESPACE", "JOB", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "ENDS/MIN", "WORKERS"];
+    let job_table = Table::format_without(hidden, header, &jobs, |&(task, job)| {
+        [
+            task.id.to_string(),
+            namespace(task),
+            format_state(or_dash(v1::TaskReply::from(task).name), task.pause.is_some()),
+            job.scheduled.to_string(),
+            job.waiting.to_string(),
+            job.running.to_string(),
+            job.failed.to_string(),
+            or_dash(job.oldest_unix_ms.map(time::format_age)),
+            job.ends_per_minute.to_string(),
+            job.workers.to_string(),
+        ]
+    });
+    match jobs.len() {
+        0 => task_table,
+        count if count == tasks.len() => job_table,
+        _ => format!("{task_table}\n{job_table}"),
     }
-    table.render()
 }
 
 /// Formats the pairs as aligned `key  value` lines. Pairs with a missing or empty value are left out.
@@ -150,14 +166,15 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         ("ended", clock(task.ended_at_unix_ms)),
         (
             "runs",
-            Some(format!(
-                "{} created{children}, {} finished, {} failed",
-                task.runs_created, task.finished, task.failed
-            )),
+            // Calls count as created runs, but not as finished or failed ones, so these numbers would mislead.
+            job::calls_of(task).is_none().then(|| {
+                format!("{} created{children}, {} finished, {} failed", task.runs_created, task.finished, task.failed)
+            }),
         ),
         ("live", Some(task.run_names(&task.live).join(" "))),
         ("deferred", Some(task.run_names(&task.deferred).join(" "))),
     ]);
+    text.extend(task.job.as_ref().map(job::job_details));
     text.push_str(&format_extra_fields(details, &handle.zone));
     if !details.ledger.is_empty() {
         text.push('\n');
@@ -252,6 +269,7 @@ pub(crate) mod access;
 pub(crate) mod calendar;
 mod cluster;
 mod config;
+pub(crate) mod job;
 mod ledger;
 mod run;
 pub(crate) mod time;

@@ -192,6 +192,8 @@ calls! {
     ListQueues      => Viewer,    Namespace, Reads,   AnyNode, Short,  "list queues";
     SettleQueue     => Submitter, Namespace, Changes, Leader,  Slow,   "retry or dismiss the failures of queues";
     ChangeRuns      => Runner,    Namespace, Changes, Leader,  Short,  "retry, cancel or resolve runs";
+    Enqueue         => Submitter, Namespace, Changes, Leader,  Short,  "call jobs";
+    ChangeCalls     => Submitter, Namespace, Changes, Leader,  Short,  "retry, cancel or dismiss calls";
 }
 
 impl Call {

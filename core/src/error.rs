@@ -158,6 +158,15 @@ impl Rejection {
         Rejection::Invalid { field: field.into(), problem: problem.into() }
     }
 
+    /// Prefixes the name of an invalid field with the position of its item in a list, as in `[3].name`.
+    #[must_use]
+    pub fn at_index(self, index: usize) -> Self {
+        match self {
+            Rejection::Invalid { field, problem } => Self::invalid(format!("[{index}].{field}"), problem),
+            other => other,
+        }
+    }
+
     /// Returns the rejection for a request that refers to something that does not exist.
     pub fn not_found(what: impl Into<String>) -> Self {
         Rejection::NotFound { what: what.into() }

@@ -21,6 +21,7 @@ pub mod explain;
 pub mod hash;
 pub mod history;
 pub mod ids;
+pub mod jobs;
 pub mod limits;
 pub mod plan;
 pub mod run;
@@ -29,7 +30,6 @@ pub mod tables;
 pub mod task;
 pub mod text;
 pub mod time;
-pub mod trace;
 pub mod workers;
 
 pub use command::{Command, CommandWithOrigin, Entry, LeaderHint, Outcome, Reply};

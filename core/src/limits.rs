@@ -19,6 +19,22 @@ pub const RESULT_BYTES_MAX: usize = 16 * 1024;
 /// Maximum total size of the upstream results that a run gets as inputs, in bytes. The inputs are stored with the run and sent with each
 /// attempt.
 pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of a call's arguments, and of its result. A mail with an attachment fits.
+pub const CALL_VALUE_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of arguments that are stored in the call's own record, which is rewritten at each change of its state.
+pub const INLINE_ARGUMENT_BYTES_MAX: usize = 1024;
+/// Number of bytes from the beginning of a call's arguments that lists show.
+pub const ARGUMENT_PREVIEW_BYTES: usize = 256;
+/// Size that a call counts against its namespace's quota in addition to its arguments: roughly its record and index entries.
+pub const CALL_OVERHEAD_BYTES: u64 = 200;
+/// Number of calls that a lane of a job's backlog admits ahead of the workers. It is as many as the leader records reports in one round.
+pub const ADMITTED_CALLS_MAX: u64 = 256;
+/// Maximum number of causes by which a job's failed calls are told apart. Each cause sends an alert of its own.
+pub const FAILURE_CAUSES_MAX: usize = 20;
+/// Maximum number of incomplete sweeps per job: one for each cause of failure, and a few more.
+pub const SWEEPS_MAX: usize = FAILURE_CAUSES_MAX + 4;
+/// Maximum number of an application's versions that can run a job at the same time. Each admitted call lists them.
+pub const RELEASES_MAX: usize = 32;
 /// Maximum number of queues that one worker can serve.
 pub const WORKER_QUEUES_MAX: usize = 32;
 /// Maximum number of commands in one log entry. This bounds the time needed to apply an entry.

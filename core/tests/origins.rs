@@ -10,7 +10,7 @@ const HEAD_END: &str = "counts for health and retention |\n|---|---|---|---|---|
 fn row(name: &str, origin: &RunOrigin) -> String {
     let pick = |rule: bool, yes, no| if rule { yes } else { no };
     let cells = [
-        pick(origin.yields(), "yields", "by `--overlap`"),
+        pick(*origin == RunOrigin::Call, "ignores it", pick(origin.yields(), "yields", "by `--overlap`")),
         pick(origin.is_sequential(), "one after the other", "side by side"),
         pick(origin.waits_for_resume(), "waits", "a line in the ledger"),
         pick(origin.is_current(), "yes", "no"),
@@ -28,6 +28,7 @@ fn documented_table_of_origins_matches_the_rules() {
         row("manual", &RunOrigin::Manual(None)),
         row("after", &after(false)),
         row("backfill", &RunOrigin::Backfill(None)),
+        row("call", &RunOrigin::Call),
     ];
     assert_eq!(row("backfill", &after(true)), rows[4]);
     let page = std::fs::read_to_string(PAGE).expect("readable page");

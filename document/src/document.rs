@@ -176,9 +176,9 @@ impl Document {
         self.bytes.retain(|name, _| is_kept(name));
     }
 
-    /// Removes a field such as `policy.tries`, or one key of a mapping, such as `labels.team`.
+    /// Removes a field such as `policy.tries`, or one key of a mapping, such as `labels.team`. A policy needs no prefix.
     pub(crate) fn unset(&mut self, name: &str) -> Result<(), Rejection> {
-        if let Some(field) = field(name) {
+        if let Some(field) = field(name).or_else(|| field(&format!("policy.{}", name.replace('-', "_")))) {
             self.set(field, Vec::new());
             return Ok(());
         }

@@ -292,6 +292,8 @@ rows! {
         "Input for the remote worker: JSON, or @FILE for the bytes of a local file";
     ACTION_PROGRESS_TIMEOUT "action.progress_timeout" "D" Text of QUEUE => Duration(Worker.progress_timeout_ms),
         "Fail the attempt when the remote worker's handler reports no progress for this long [default: none]";
+    ACTION_JOB "action.job" "" Flag of QUEUE => Flag(Worker.job),
+        "Marks a job of an application, which takes calls; the application's workers set it";
     ACTION_SAMPLE "action.sample" "ok|fail[,MS]" Text, "Sleep MS milliseconds, then succeed or fail: ok, fail, ok,500";
     ACTION_MAIL_TO "action.mail.to" "A" Texts => Texts(Mail.to),
         "Send a mail to this address, through the relay of the worker's node; may be repeated. Sent at most once unless `policy.delivery` says otherwise";

@@ -6,7 +6,7 @@ mod runs;
 mod tasks;
 mod value;
 
-pub use runs::{ListRuns, ResolveLostRun};
+pub use runs::{CallFilter, ListRuns, ResolveLostRun};
 pub use tasks::{Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause};
 pub use value::{Duration, InstantOrAge, Label, Time};
 

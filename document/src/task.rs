@@ -112,7 +112,7 @@ impl Document {
         })
     }
 
-    /// Whether the document is small and describes a simple job for a queue. For such a document, calling [`to_task`](Self::to_task)
+    /// Whether the document is small and describes a simple task in a queue. For such a document, calling [`to_task`](Self::to_task)
     /// directly is faster than handing the work to another thread.
     pub fn is_quick_to_read(&self) -> bool {
         let slow = [name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_TZ, name::PARAMS];

@@ -10,8 +10,8 @@ use crate::expression::{Context, Expression, Translation, non_cron_translation};
 use crate::plan::{File, Job, JobDraft, check_names};
 use roxmltree::Node;
 use sched_core::Timestamp;
+use sched_core::run::queue::NODE_QUEUE;
 use sched_core::schedule::Schedule;
-use sched_core::workers::session::NODE_QUEUE;
 use sched_proto::action::{Action, WorkerAction};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -178,7 +178,7 @@ fn convert_job(file: &File, node: Node<'_, '_>, own: &[Node<'_, '_>], context: &
         queue: class.to_owned(),
         payload: if data.is_empty() { Vec::new() } else { serde_json::Value::Object(data).to_string().into_bytes() }
             .into(),
-        progress_timeout_ms: None,
+        ..Default::default()
     });
     let expression = parts.and_then(|parts| Expression::new(parts, context));
     draft.finish("quartz", expression, action, context)

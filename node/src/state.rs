@@ -110,6 +110,16 @@ pub(crate) fn read_task_status(view: &impl View, id: TaskId) -> Result<Option<Ta
     read_record(view, &Key::Status(id))
 }
 
+/// Returns the ids of all jobs, including dequeued ones.
+pub(crate) fn job_ids(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
+    keys::Job::prefix().scan(view, SCANNED_RECORDS_MAX)?.iter().map(|(key, _)| Ok(keys::Job::parts(key)?.2)).collect()
+}
+
+/// Returns the jobs that have work for the command `Sweep`.
+pub(crate) fn jobs_to_sweep(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
+    keys::Sweeping::prefix().ids(view, SCANNED_RECORDS_MAX)
+}
+
 /// Returns a session.
 pub(crate) fn session(view: &impl View, id: SessionId) -> Result<Option<Session>, StorageFault> {
     read_record(view, &Key::Session(id))

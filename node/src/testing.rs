@@ -4,10 +4,12 @@ use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Secret};
 use sched_core::command::{Command, CommandWithOrigin, FireItem, Reply};
 use sched_core::history::ledger::MissedRange;
 use sched_core::ids::TaskId;
+use sched_core::jobs::NewCall;
 use sched_core::run::reason::NoRunReason;
+use sched_core::schedule::Schedule;
 use sched_core::tables::codec::{Kind, encode};
 use sched_core::tables::{Change, Key, MemTables};
-use sched_core::task::{NextRun, Policy, TaskSpec};
+use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
 use sched_core::{NodeId, Timestamp};
 use sched_raft::Member;
 
@@ -29,6 +31,22 @@ impl TestState {
 
 pub(crate) fn submit_command(spec: TaskSpec, policy: Policy, first: NextRun) -> Command {
     Command::Submit { spec: Box::new(spec), policy: Box::new(policy), first }
+}
+
+/// Returns the command that calls a job `count` times, with arguments of `bytes` bytes. A new job gets `policy` and the queue `a`.
+pub(crate) fn calls_command(job: &str, policy: &[(&str, &str)], count: usize, bytes: usize) -> Command {
+    let action = EncodedAction { queue: Some("a".to_owned()), is_job: true, ..EncodedAction::default() };
+    let mut spec = TaskSpec::new(Schedule::Manual, action);
+    spec.name = Some(job.to_owned());
+    spec.policy = PolicySpec::parse(policy.iter().copied()).unwrap();
+    let policy = spec.resolve_policy(&Policy::default()).unwrap();
+    let calls = vec![NewCall { job: job.to_owned(), arguments: vec![b'1'; bytes], ..NewCall::default() }; count];
+    Command::Enqueue {
+        namespace: spec.namespace.clone(),
+        calls,
+        new_jobs: vec![(spec, policy)],
+        default_quota: u64::MAX,
+    }
 }
 
 /// Returns the command of a leader that has led since the epoch.

@@ -18,10 +18,10 @@ use crate::pattern::compile_pattern;
 use crate::v1;
 use prost::Message as _;
 use sched_core::access::ActionSummary;
+use sched_core::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::task::validate::{validate_duration, validate_name};
 use sched_core::task::{DeliveryGuarantee, EncodedAction, ExecutionLocation};
 use sched_core::text::{is_http_url, is_mail_address, truncate_for_message};
-use sched_core::workers::session::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::{Rejection, limits};
 use std::collections::{BTreeMap, BTreeSet};
 use url::Url;
@@ -80,13 +80,14 @@ impl Action {
             Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionLocation::Machine),
             Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, ExecutionLocation::Remote),
         };
+        let is_job = matches!(&self, Action::Worker(action) if action.job);
         let bytes = v1::Action { kind: Some(self) }.encode_to_vec();
         let most = limits::PAYLOAD_BYTES_MAX;
         if bytes.len() > most {
             let problem = format!("has {} bytes, at most {most}; pass a reference instead", bytes.len());
             return Err(Rejection::invalid("action", problem));
         }
-        Ok(EncodedAction { queue, delivery, site, bytes })
+        Ok(EncodedAction { queue, delivery, site, bytes, is_job })
     }
 
     /// Decodes an action.

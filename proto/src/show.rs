@@ -83,6 +83,7 @@ states! {
     RunOrigin "RUN_ORIGIN_" to_lowercase,
     AttemptEnd "ATTEMPT_END_" to_lowercase,
     LedgerFact "LEDGER_FACT_" to_lowercase,
+    CallChange "CALL_CHANGE_" to_lowercase,
     Severity "SEVERITY_" to_lowercase,
     ApplyResult "APPLY_RESULT_" to_lowercase,
 }

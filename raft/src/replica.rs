@@ -47,6 +47,9 @@ use tonic::service::interceptor::InterceptedService;
 const GROUP: u32 = 0;
 /// How long to wait at shutdown for the replica's background tasks to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Size of the log's tail that is kept when disk space is short. It covers the entries that are on their way to a follower. It is also the
+/// smallest gain for which a snapshot is built.
+const SHORT_LOG_BYTES: u64 = 12 << 20;
 
 /// A handle to a replica of the log and the tables. All clones of the handle refer to the same replica.
 #[derive(Clone)]
@@ -347,6 +350,30 @@ impl Replica {
                 metrics.changed().await.map_err(|_| shutdown_error())?;
             }
         }
+    }
+
+    /// Frees the disk space of deleted records, of an outdated snapshot and of old log entries. It is cheap if there is little to gain.
+    /// Rewriting tables first needs more space, and stops when `has_room` returns false.
+    ///
+    /// # Errors
+    /// Fails if the replica has stopped or its database has failed.
+    pub async fn reclaim_space(&self, has_room: impl Fn() -> bool + Send + 'static) -> Result<(), RaftError> {
+        let stopped = |e: &dyn std::fmt::Display| RaftError::Stopped(e.to_string());
+        let (views, sizes) = (self.core.views.clone(), self.core.log.sizes());
+        let used = offload(move || views.modify_tables(|| views.state_store().compact(&has_room))).await;
+        let used = used.map_err(|e| stopped(&e))?.map_err(|e| stopped(&e))?;
+        let outdated: u64 = self.core.snapshots.newest().map_or(0, |snapshot| {
+            let files = snapshot.manifest().files.iter();
+            files.filter(|file| file.name.ends_with(".sst") && !used.contains(&file.name)).map(|file| file.size).sum()
+        });
+        let logged = sizes.bytes_after(self.core.log_store.first_index().unwrap_or(0));
+        if outdated + logged.saturating_sub(SHORT_LOG_BYTES) >= SHORT_LOG_BYTES {
+            let applied = self.core.board.applied().index;
+            self.snapshot_now().await?;
+            let upto = sizes.first_index_within_bytes(applied, SHORT_LOG_BYTES).saturating_sub(1);
+            self.core.raft.trigger().purge_log(upto.min(applied)).await.map_err(|e| stopped(&e))?;
+        }
+        Ok(())
     }
 
     /// Rejects new and queued proposals, stops serving peers, and closes the log and the tables.

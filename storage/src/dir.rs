@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Data folder format version.
-const FORMAT_VERSION: u32 = 4;
+const FORMAT_VERSION: u32 = codec::VERSION as u32;
 const IDENTITY_FILE: &str = "IDENTITY";
 const CLUSTER_FORMATION_FILE: &str = "FORMATION";
 const LOCK: &str = "LOCK";

@@ -169,6 +169,15 @@ pub trait StateStore: Send + Sync {
     /// Returns a view for the writing thread. Reads through this view fail instead of waiting for the disk. Returns `None` if the next
     /// [`write`](Self::write) would block.
     fn nonblocking_view(&self) -> Option<StateView>;
+
+    /// Rewrites the tables in which many records were deleted, as long as `has_room` returns true. This is slow. Returns the names of the
+    /// files that the tables use afterwards. A replaced file stays on disk while a snapshot contains it.
+    ///
+    /// # Errors
+    /// Returns an error if the database has failed.
+    fn compact(&self, _has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
 }
 
 /// Snapshots of the tables. All calls block, so do not make them on async threads.

@@ -30,7 +30,8 @@ const TOMBSTONES_IN_WINDOW: usize = 512;
 const TOMBSTONE_WINDOW: usize = 1024;
 /// Large tables whose files are not compacted early, even if they contain many deletions. Their oldest keys expire while new keys arrive,
 /// so each new file spans the table's whole key range. Compacting such a file would rewrite the whole table.
-const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 4] = [Table::Tasks, Table::Status, Table::Runs, Table::Ended];
+const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 5] =
+    [Table::Tasks, Table::Status, Table::Runs, Table::Ended, Table::Payloads];
 
 /// Compression for the tables. All RocksDB levels use the same compression, because only then can RocksDB move a file to the next level
 /// without rewriting it. Files that hold tasks qualify for such a move: task ids ascend, so these files do not overlap.
@@ -172,6 +173,18 @@ impl DbFactory {
             // Use universal compaction for the audit table. During the first year, lines are only appended, so the table's files do not
             // overlap. Level compaction in RocksDB 11.8 never merges such files, so each snapshot would leave another small file.
             o.set_compaction_style(DBCompactionStyle::Universal);
+        }
+        if name == Table::Calls.name() {
+            // Use no Bloom filters. This table is read by scans, and the filters for millions of its tiny entries would fill the cache.
+            o.set_block_based_table_factory(&self.block_options(8 << 10));
+        }
+        if name == Table::Payloads.name() {
+            // Bypass the cache, because a payload is usually read once, and a few large ones would evict everything else. The indexes of
+            // this table then stay with its open files, whose number is limited.
+            let mut t = BlockBasedOptions::default();
+            t.disable_cache();
+            t.set_block_size(16 << 10);
+            o.set_block_based_table_factory(&t);
         }
         if name == Table::Requests.name() {
             o.set_memtable_prefix_bloom_ratio(REQUESTS_BLOOM_FILTER_SIZE_RATIO);

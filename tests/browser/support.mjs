@@ -12,7 +12,7 @@ const axe = readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
 const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa'];
 
 export const nodes = JSON.parse(process.env.TEST_NODES);
-export const pages = ['now', 'tasks', 'runs', 'queues', 'timeline', 'workers', 'channels', 'cluster'];
+export const pages = ['now', 'tasks', 'runs', 'jobs', 'timeline', 'workers', 'channels', 'cluster'];
 
 /** Runs schedcli and returns what it prints. */
 export async function cli(...words) {

@@ -122,7 +122,12 @@ fn runner_starts_a_task_with_parameters_and_is_offered_nothing_else() {
 }
 
 #[test]
-fn jobs_are_shown_and_settled_by_queue() {
+fn job_is_paused_slowed_and_retried_by_cause_after_a_bad_deployment() {
+    run_browser_test(1, SHORT_TIMEOUT, "jobs.mjs");
+}
+
+#[test]
+fn tasks_are_shown_and_settled_by_queue() {
     run_browser_test(1, SHORT_TIMEOUT, "queues.mjs");
 }
 

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use sched_core::AttemptToken;
 use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::{RunResult, Verdict};
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_proto::action::{Action, secret_names, with_action_summary};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -211,6 +211,7 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
         Verdict::Success | Verdict::Snooze { .. } => None,
         Verdict::Failure { reason }
         | Verdict::GiveUp { reason }
+        | Verdict::Unfit { reason }
         | Verdict::Abandoned { reason, .. }
         | Verdict::Lost { reason }
         | Verdict::Unknown { reason } => Some(reason),

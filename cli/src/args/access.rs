@@ -149,7 +149,7 @@ pub(crate) enum NamespaceVerb {
 
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "http", "mail_domains", "images", "tasks_max", "running_max", "notify"])),
+    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "http", "mail_domains", "images", "tasks_max", "running_max", "backlog_max", "notify"])),
     after_help = "Lists also take the words any and none. New tasks must follow the rules, and so must each run of the old ones.\n\n\
                   Example:\n  schedcli namespace set shop --actions http,worker --http public"
 )]
@@ -179,6 +179,9 @@ pub(crate) struct SetNamespace {
     /// Maximum number of runs that occupy a worker slot, or none for no limit; further runs wait
     #[arg(long, value_name = "N|none")]
     pub(crate) running_max: Option<String>,
+    /// Maximum total size of unfinished and failed calls, such as 2G; further calls are refused
+    #[arg(long, value_name = "SIZE|default")]
+    pub(crate) backlog_max: Option<String>,
     /// Default channels to notify of task problems; the value "none" selects the cluster's channels
     #[arg(long, value_name = "CHANNEL,…", value_delimiter = ',')]
     pub(crate) notify: Vec<String>,

@@ -22,7 +22,7 @@ pub(crate) struct UpdateTaskArgs {
     /// Edit the task as a document, in $VISUAL or $EDITOR
     #[arg(long, conflicts_with_all = [TASK_FLAGS_GROUP, "unset", "to_revision"])]
     pub(crate) edit: bool,
-    /// Remove a field from the task: policy.tries, schedule.until, labels.team; may be repeated
+    /// Remove a field from the task: tries, schedule.until, labels.team; a job's policy returns to the value in its code; may be repeated
     #[arg(long, value_name = "FIELD")]
     pub(crate) unset: Vec<String>,
     /// Restore this earlier definition, see `schedcli revisions`; other flags then change it

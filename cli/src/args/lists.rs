@@ -50,7 +50,7 @@ pub(crate) enum TaskStateArg {
                   schedcli export report nightly-backup -o json"
 )]
 pub(crate) struct Export {
-    /// The tasks [default: all that have not ended]
+    /// The tasks [default: all that have not ended, except jobs of applications]
     #[arg(value_name = "ID|NAME")]
     pub(crate) tasks: Vec<String>,
     /// Instead of tasks, print the JSON Schema that editors use for task files

@@ -64,17 +64,56 @@ pub(crate) struct RunIdsArgs {
     pub(crate) runs: Vec<String>,
 }
 
+/// The flags that select many calls of a job.
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  schedcli cancel 42:4 43:1\n  schedcli cancel --all report")]
+#[command(group(clap::ArgGroup::new("many").args(["all", "key", "error", "cause"]).multiple(true)))]
+pub(crate) struct CallSelection {
+    /// All failed calls of the job
+    #[arg(long, conflicts_with = "CallFilter")]
+    pub(crate) all: bool,
+    #[command(flatten)]
+    pub(crate) filter: request::CallFilter,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  schedcli retry 42:3 backup\n  schedcli retry shop.send --error Timeout")]
+pub(crate) struct Retry {
+    #[command(flatten)]
+    pub(crate) runs: RunIdsArgs,
+    #[command(flatten)]
+    pub(crate) calls: CallSelection,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  schedcli dismiss failing:12 42:7\n  schedcli dismiss shop.send --all")]
+pub(crate) struct Dismiss {
+    /// Problems, by the ids that `schedcli status` shows; failed calls; or a job
+    #[arg(value_name = "PROBLEM|RUN|JOB", required = true)]
+    pub(crate) ids: Vec<String>,
+    #[command(flatten)]
+    pub(crate) calls: CallSelection,
+    /// Do not ask for confirmation
+    #[arg(long, short, requires = "many")]
+    pub(crate) yes: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    mut_arg("all", |all| all.help("All unfinished runs of these tasks, or of one job; schedules continue")),
+    after_help = "--error and --cause also dismiss the failed calls that match.\n\n\
+                  Examples:\n  schedcli cancel 42:4 43:1\n  schedcli cancel --all report"
+)]
 pub(crate) struct Cancel {
     #[command(flatten)]
     pub(crate) runs: RunIdsArgs,
-    /// Cancel every unfinished run of these tasks, not only the newest run; the tasks stay scheduled
-    #[arg(long)]
-    pub(crate) all: bool,
+    #[command(flatten)]
+    pub(crate) calls: CallSelection,
     /// With --all: only the runs of backfills
-    #[arg(long, requires = "all")]
+    #[arg(long, requires = "all", conflicts_with_all = ["CallFilter", "yes"])]
     pub(crate) backfills: bool,
+    /// Do not ask before the calls of a job are cancelled
+    #[arg(long, short, requires = "many")]
+    pub(crate) yes: bool,
 }
 
 #[derive(Args, Debug)]

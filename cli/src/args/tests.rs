@@ -145,6 +145,9 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("shutdown", "message", "any text"),
     ("update", "unset", "looked up in the task, once it is read; tested with the verb"),
     ("runs", "queue", "any text may be a queue without runs"),
+    ("runs", "key", "the cluster checks a filter of calls"),
+    ("runs", "error", "the cluster checks a filter of calls"),
+    ("runs", "cause", "the cluster checks a filter of calls"),
     ("logs", "worker", "the cluster knows the workers of a run"),
     ("next", "name", "any text is hashed"),
     ("calendar set", "description", "any text"),
@@ -175,13 +178,17 @@ fn every_value_flag_has_an_invalid_value_case() {
     let mut flags = Vec::new();
     collect_flags_with_values(&Cli::command(), "", &mut flags);
     assert!(flags.len() > 90, "{} flags", flags.len());
-    // The flags of `update` are those of `enqueue`.
+    // The flags of `update` are those of `enqueue`, and the filters for calls are those of `runs`.
     let rows = wrong_values::invalid_value_cases();
     let stands = |verb: &str, flag: &str| {
         rows.iter().any(|row| (row.verb, row.flag) == (verb, flag))
             || FREE_FORM_FLAGS.iter().any(|row| (row.0, row.1) == (verb, flag))
     };
-    let known = |verb: &str, flag: &str| stands(verb, flag) || verb == "update" && stands("enqueue", flag);
+    let known = |verb: &str, flag: &str| {
+        stands(verb, flag)
+            || verb == "update" && stands("enqueue", flag)
+            || ["retry", "cancel", "dismiss"].contains(&verb) && stands("runs", flag)
+    };
     let missing: Vec<_> = flags.iter().filter(|(verb, flag)| !known(verb, flag)).collect();
     assert!(missing.is_empty(), "add rows to cli/tests/command_line/wrong_values.rs: {missing:?}");
     let is_flag = |verb: &str, flag: &str| flags.iter().any(|known| *known == (verb.to_owned(), flag.to_owned()));

@@ -1,7 +1,7 @@
 //! `enqueue -f`: submits the tasks of a file in batches. If a task's name is already taken, the task is sent again with `Apply`, which
 //! updates the existing task if the definitions differ.
 
-use super::export::is_unique;
+use super::export::belongs_to_application;
 use super::order::{prerequisites, sort_upstream_first};
 use super::{CommandContext, current_folder, document_context, runs, tasks, to_submission, warnings};
 use crate::args::{Enqueue, PruneSelector};
@@ -192,7 +192,7 @@ async fn find_tasks_to_prune(
         for task in cluster.client.list_all(request).await? {
             let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
             if task.state() != v1::TaskState::Terminated
-                && !is_unique(&task)
+                && !belongs_to_application(&task)
                 && name.is_some_and(|name| !kept.contains(name))
             {
                 surplus.push(v1::TaskReply::from(&task));

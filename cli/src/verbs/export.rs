@@ -22,7 +22,7 @@ const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, Ta
 pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<(), CliError> {
     let tasks = if args.tasks.is_empty() {
         let active = fetch_active_tasks(cluster, &[]).await?.into_iter();
-        active.filter(|task| !is_unique(task)).collect()
+        active.filter(|task| !belongs_to_application(task)).collect()
     } else {
         fetch_tasks(cluster, &args.tasks).await?
     };
@@ -157,7 +157,7 @@ async fn replace_upstream_ids_with_names(
     Ok(spec)
 }
 
-/// Whether a task has the policy `if_exists`. Such a task cannot be created from a task file.
-pub(super) fn is_unique(task: &v1::Task) -> bool {
-    decode_task_spec(task).is_some_and(|spec| spec.is_unique())
+/// Whether a task is a job or has the policy `if_exists`. An application creates such a task, so task files leave it alone.
+pub(super) fn belongs_to_application(task: &v1::Task) -> bool {
+    decode_task_spec(task).is_some_and(|spec| spec.action.is_job || spec.is_unique())
 }

@@ -1,4 +1,4 @@
-//! Verbs that list queues, and retry or dismiss their failed jobs.
+//! Verbs that list queues, and retry or dismiss their failures.
 
 use super::CommandContext;
 use crate::args::queues::QueuesVerb;
@@ -6,9 +6,8 @@ use crate::error::CliError;
 use crate::output;
 use crate::table::Table;
 use crate::view::or_dash;
-use crate::view::time::{format_duration, now};
+use crate::view::time::format_age;
 use sched_client::v1;
-use sched_proto::show::Instant;
 
 pub(super) async fn run_queues_command(cluster: &CommandContext, verb: Option<QueuesVerb>) -> Result<(), CliError> {
     let (queue, retry, done) = match verb {
@@ -20,7 +19,7 @@ pub(super) async fn run_queues_command(cluster: &CommandContext, verb: Option<Qu
         v1::SettleQueueRequest { request: None, namespace: cluster.global.namespace().to_owned(), queue, retry };
     let reply = cluster.client.call(request).await?;
     if reply.jobs == 0 {
-        output::print_hint("`schedcli queues` lists the queues and their failed jobs");
+        output::print_hint("`schedcli queues` lists the queues and their failures");
     }
     cluster.print(&reply, |reply| format!("{} {done}\n", reply.jobs))
 }
@@ -32,7 +31,6 @@ async fn list(cluster: &CommandContext) -> Result<(), CliError> {
 }
 
 fn format_queues(queues: &[v1::Queue]) -> String {
-    let age = |Instant(due)| format_duration(u64::try_from(now().millis_since(due)).unwrap_or(0));
     Table::format(
         ["QUEUE", "NAMESPACE", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "WORKERS"],
         queues,
@@ -44,7 +42,7 @@ fn format_queues(queues: &[v1::Queue]) -> String {
                 queue.waiting.to_string(),
                 queue.running.to_string(),
                 queue.failed.to_string(),
-                or_dash(queue.oldest_unix_ms.map(Instant::from).map(age)),
+                or_dash(queue.oldest_unix_ms.map(format_age)),
                 queue.workers.to_string(),
             ]
         },

@@ -1,9 +1,9 @@
 //! Verbs that start, change, list and wait for runs.
 
 use super::order::sort_upstream_first;
-use super::{CommandContext, TaskOrRun, confirm, fetch_list, require_terminal, to_core_run_id};
+use super::{CommandContext, TaskOrRun, alerts, calls, confirm, fetch_list, require_terminal, to_core_run_id};
 use crate::args::{
-    Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs,
+    Backfill, Cancel, DeleteHistory, Dismiss, Format, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow, WaitArgs,
 };
 use crate::error::{CliError, REFUSED};
 use crate::flags::request_field_usage_error;
@@ -47,30 +47,54 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
     }
 }
 
-pub(super) async fn retry(cluster: &CommandContext, args: &RunIdsArgs) -> Result<(), CliError> {
-    let client = &cluster.client;
-    let mut args = RunIdsArgs { runs: args.runs.clone() };
-    for word in &mut args.runs {
+pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), CliError> {
+    let (client, mut words) = (&cluster.client, args.runs.runs.clone());
+    if calls::sweep(cluster, &words, &args.calls, v1::CallChange::Retry, true).await? {
+        return Ok(());
+    }
+    for word in &mut words {
         if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
-            let pending = super::newest_runs(client, &task, &[v1::RunState::Pending], 0).await?;
+            let pending = super::newest_runs(client, &task, &[v1::RunState::Pending], PAGE_ITEMS_MAX).await?;
             let delayed = pending.iter().find(|run| run.pending() == v1::Pending::Delayed);
             if let Some(id) = delayed.and_then(|run| run.id) {
                 *word = format_run_id(id);
             }
         }
     }
-    change_runs(cluster, &args, v1::RunChange::Retry, None).await
+    change_runs(cluster, &words, v1::RunChange::Retry, None).await
 }
 
 pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {
-    change_runs(cluster, &args.runs, v1::RunChange::Resolve, Some(args.request.resolution())).await
+    change_runs(cluster, &args.runs.runs, v1::RunChange::Resolve, Some(args.request.resolution())).await
 }
 
 pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
-    if args.all {
-        return cancel_all(cluster, &args.runs.runs, args.backfills).await;
+    let words = &args.runs.runs;
+    if !args.backfills && calls::sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await? {
+        return Ok(());
     }
-    change_runs(cluster, &args.runs, v1::RunChange::Cancel, None).await
+    if args.calls.all {
+        return cancel_all(cluster, words, args.backfills).await;
+    }
+    change_runs(cluster, words, v1::RunChange::Cancel, None).await
+}
+
+pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<(), CliError> {
+    if calls::sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, args.yes).await? {
+        return Ok(());
+    }
+    // A call begins with its job's id, or with its job's name, which has a dot. A problem begins with a plain word, as in `failing:12`.
+    let is_call =
+        |id: &String| id.split_once(':').is_some_and(|(job, _)| job.contains('.')) || id.parse::<RunId>().is_ok();
+    let (runs, problems): (Vec<_>, Vec<_>) = args.ids.iter().cloned().partition(is_call);
+    // `Cancel` dismisses a failed call, but it would also stop a run that has not ended.
+    for word in &runs {
+        let run = cluster.client.run(cluster.resolve_run(word, &[]).await?).await?.run;
+        if run.and_then(|run| run.call?.cause).is_none() {
+            return Err(CliError::Failed(format!("run {word} is not a failed call, or is already dismissed")));
+        }
+    }
+    alerts::dismiss(cluster, &problems).await.and(change_runs(cluster, &runs, v1::RunChange::Cancel, None).await)
 }
 
 async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool) -> Result<(), CliError> {
@@ -159,13 +183,13 @@ async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) ->
 /// first rejection determines the exit code.
 async fn change_runs(
     cluster: &CommandContext,
-    args: &RunIdsArgs,
+    words: &[String],
     change: v1::RunChange,
     resolution: Option<i32>,
 ) -> Result<(), CliError> {
     // Resolve all arguments before changing any run, so that a typing error changes nothing.
-    let mut runs = Vec::with_capacity(args.runs.len());
-    for word in &args.runs {
+    let mut runs = Vec::with_capacity(words.len());
+    for word in words {
         runs.push(to_wire::run_id(cluster.resolve_run(word, change.usual_states()).await?));
     }
     let (mut changed, mut outcome) = (Vec::new(), Ok(()));

@@ -1,6 +1,6 @@
 //! Verbs that show and change existing tasks.
 
-use super::{CommandContext, TaskOrRun, fetch_list, newest_runs};
+use super::{CommandContext, TaskOrRun, calls, fetch_list, newest_runs};
 use crate::args::{
     Dequeue, Format, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskOrRunArg, TaskSelection, TaskStateArg,
 };
@@ -29,6 +29,11 @@ fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply]) -> Re
 }
 
 pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<(), CliError> {
+    for (word, task) in calls::find_jobs(cluster, &args.tasks).await? {
+        if let Some(job) = task.job.filter(|job| !args.yes && view::job::has_open_calls(job)) {
+            calls::confirm_loss("discard its calls", word, &job)?;
+        }
+    }
     let requests = args
         .tasks
         .iter()

@@ -102,7 +102,18 @@ pub(crate) fn format_provider(provider: &v1::Provider) -> String {
 pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
     let format_limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
     Table::format(
-        ["NAME", "ACTIONS", "USERS", "HTTP", "MAIL DOMAINS", "IMAGES", "TASKS MAX", "RUNNING MAX", "NOTIFY"],
+        [
+            "NAME",
+            "ACTIONS",
+            "USERS",
+            "HTTP",
+            "MAIL DOMAINS",
+            "IMAGES",
+            "TASKS MAX",
+            "RUNNING MAX",
+            "BACKLOG MAX",
+            "NOTIFY",
+        ],
         namespaces,
         |namespace| {
             let rules = namespace.rules.clone().unwrap_or_default();
@@ -115,6 +126,7 @@ pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
                 format_allow_list(rules.images.as_ref()),
                 format_limit(rules.tasks_max),
                 format_limit(rules.running_max),
+                rules.backlog_bytes_max.map_or("default".into(), sched_proto::show::format_memory),
                 or_dash(Some(&rules.notify.join(","))),
             ]
         },

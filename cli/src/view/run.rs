@@ -3,7 +3,8 @@
 use super::{format_key_values, or_dash, time};
 use crate::table::Table;
 use sched_client::v1::{self, RunState};
-use sched_proto::show::{Instant, State, decode_result, format_memory, format_run_id, params_by_key};
+use sched_core::text::shortened_to;
+use sched_proto::show::{Instant, State, format_memory, format_run_id, params_by_key};
 
 fn format_run_state(run: &v1::Run) -> String {
     let state = State(run.state());
@@ -41,37 +42,38 @@ fn format_progress(progress: &v1::Progress) -> String {
     }
 }
 
-/// Index of the NAME column in the table that [`format_run_table`] builds.
-const NAME_COLUMN: usize = 1;
+/// Maximum number of characters of a call's arguments in a table, so that the reason beside them stays in view.
+const ARGUMENT_CHARS_MAX: usize = 40;
 
 /// Formats runs as a table that usually fits into 100 terminal columns. If `is_of_one_task` is set, the NAME column is left out, because
-/// all runs belong to the same task.
+/// all runs belong to the same task. The calls of one job are shown with their keys and arguments.
 pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String {
     // There is no column for the exit code, because the REASON column of a failed run already shows it.
-    let mut header = vec!["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "REASON"];
-    if is_of_one_task {
-        header.remove(NAME_COLUMN);
-    }
-    let mut table = Table::new(&header);
-    for run in runs {
+    let header = ["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "KEY", "ARGUMENTS", "REASON"];
+    let mut calls = runs.iter().filter_map(|run| run.call.as_ref()).peekable();
+    let hidden: &[&str] = match (is_of_one_task, calls.peek().is_some(), calls.any(|call| call.key.is_some())) {
+        (false, ..) => &["KEY", "ARGUMENTS"],
+        (_, false, _) => &["NAME", "KEY", "ARGUMENTS"],
+        (.., false) => &["NAME", "STARTED", "KEY"],
+        _ => &["NAME", "STARTED"],
+    };
+    Table::format_without(hidden, header, runs, |run| {
+        let call = run.call.clone().unwrap_or_default();
         let started = run.started_at_unix_ms;
         let started = started
             .map(|started| time::format_omitting_same_date(started.into(), run.scheduled_at_unix_ms.into(), &run.zone));
-        let mut cells = vec![
+        [
             or_dash(run.id.map(format_run_id)),
-            or_dash(run.task_name.as_ref().or(run.job_title.as_ref())),
+            or_dash(run.task_name.as_ref()),
             format_run_state(run),
             time::format_instant_without_weekday(run.scheduled_at_unix_ms, &run.zone),
             or_dash(started),
             or_dash(format_run_duration(run)),
+            or_dash(call.key),
+            shortened_to(&call.args_preview, ARGUMENT_CHARS_MAX),
             time::localize_instants(&reason_or_progress(run), &run.zone),
-        ];
-        if is_of_one_task {
-            cells.remove(NAME_COLUMN);
-        }
-        table.add_row(cells);
-    }
-    table.render()
+        ]
+    })
 }
 
 /// Lists runs with more columns, and instants in UTC.
@@ -98,6 +100,11 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
     let run = &details.run.clone().unwrap_or_default();
     let params: Vec<_> = params_by_key(&run.params).iter().map(|(key, value)| format!("{key}={value}")).collect();
     let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
+    let call = run.call.clone().unwrap_or_default();
+    let arguments = match &details.args[..] {
+        [] if call.args_bytes > 0 => format!("{}… ({} bytes)", call.args_preview, call.args_bytes),
+        whole => String::from_utf8_lossy(whole).into_owned(),
+    };
     let mut text = format_key_values(&[
         ("run", run.id.map(format_run_id)),
         ("name", run.task_name.clone()),
@@ -106,6 +113,10 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
         ("follows", run.follows.map(format_run_id)),
         ("state", Some(format_run_state(run))),
         ("origin", Some(State(run.origin()).to_string())),
+        ("arguments", Some(arguments)),
+        ("key", call.key),
+        ("group key", call.group_key),
+        ("expires", clock(call.expires_unix_ms)),
         ("delayed until", clock(run.delayed_until_unix_ms)),
         ("scheduled", clock(Some(run.scheduled_at_unix_ms))),
         ("assigned", clock(run.assigned_at_unix_ms)),
@@ -124,11 +135,12 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
                 )
             }),
         ),
-        ("result", decode_result(&details.result).as_ref().map(serde_json::Value::to_string)),
+        ("result", Some(String::from_utf8_lossy(&details.result).trim_end().to_owned())),
         ("exit code", run.exit_code.map(|code| code.to_string())),
         ("processor time", run.usage.map(|usage| time::format_duration(usage.cpu_ms))),
         ("peak memory", run.usage.map(|usage| format_memory(usage.memory_peak_bytes))),
         ("reason", Some(time::localize_instants(&run.reason, &run.zone))),
+        ("cause", call.cause),
         ("parameters", Some(params.join(", "))),
         ("workers lost", (run.losses > 0).then(|| run.losses.to_string())),
         ("stale reports", (run.stale_reports > 0).then(|| run.stale_reports.to_string())),

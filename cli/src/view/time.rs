@@ -90,6 +90,11 @@ pub(crate) fn format_duration(ms: u64) -> String {
     text
 }
 
+/// Formats the time that has passed since an instant.
+pub(crate) fn format_age(unix_ms: i64) -> String {
+    format_duration(u64::try_from(now().millis_since(Instant::from(unix_ms).0)).unwrap_or(0))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

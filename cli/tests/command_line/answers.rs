@@ -237,13 +237,11 @@ async fn errors_suggest_similar_verb_or_task_name() {
 }
 
 #[tokio::test]
-async fn title_of_a_job_leads_to_its_whole_payload() {
+async fn get_shows_the_whole_payload() {
     let cluster = start_node().await;
     let payload = format!("[{}7]", "1,".repeat(100));
-    run_ok(&cluster, &format!("enqueue --queue shop --label job=add --payload {payload}")).await;
-    assert_fails(&cluster, "get shop/add", 4, &["`schedcli list --label job=add`"]).await;
-    let id = &run_json(&cluster, "list --label job=add -o json").await[0]["id"];
-    let ran = run(&cluster, &format!("get {id}")).await;
+    run_ok(&cluster, &format!("enqueue --queue shop --payload {payload}")).await;
+    let ran = run(&cluster, "get 1").await;
     assert!(ran.stdout.contains(&payload), "{ran:?}");
 }
 

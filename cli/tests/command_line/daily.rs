@@ -9,16 +9,16 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 #[tokio::test]
-async fn list_shows_last_results_and_names_of_jobs() {
+async fn list_shows_last_results_and_waiting_tasks() {
     let cluster = start_node_with_slots(1).await;
     run_ok(&cluster, "enqueue --name backup-db --manual --sample fail").await;
-    run_ok(&cluster, "enqueue --queue shop --label job=send_invoice").await;
+    run_ok(&cluster, "enqueue --queue shop").await;
     assert_eq!(run(&cluster, "run backup-db --wait").await.code, 1);
     for line in ["list backup", "list --failing"] {
         let list = run_ok(&cluster, line).await;
         assert!(list.contains("QUEUED  FAILED") && !list.contains("shop"), "{list}");
     }
-    assert_contains_all(&run_ok(&cluster, "list").await, &["shop/send_invoice  WAITING"]);
+    assert_contains_all(&run_ok(&cluster, "list").await, &["WAITING", "shop"]);
     assert_contains_all(&run_ok(&cluster, "explain 2").await, &["is WAITING."]);
     assert_contains_all(&run_ok(&cluster, "status").await, &["PROBLEM", "backup-db"]);
 }

@@ -55,7 +55,7 @@ async fn update_changes_only_given_fields() {
     let kept = update(&cluster, "--http-timeout 5s").await;
     let http = http_action(&kept);
     assert_eq!((http.expect_headers.len(), http.timeout_ms), (1, Some(5_000)));
-    let now = update(&cluster, "--unset policy.group --unset labels.team --unset owner --unset policy.tries").await;
+    let now = update(&cluster, "--unset policy.group --unset labels.team --unset owner --unset tries").await;
     assert_eq!((now.policy.get("group"), now.owner.as_str()), (None, ""));
     assert!(!now.labels.contains_key("team") && now.labels.contains_key("tier"));
     assert_eq!(now.policy.get("tries"), None);
@@ -90,7 +90,7 @@ async fn invalid_update_is_refused_before_sending() {
     let cluster = cluster_with_task("--every 5m --sample ok").await;
     for (flags, parts) in [
         ("", &["update: names nothing to change", "--tries 3"][..]),
-        ("--unset tries", &["--unset", "\"tries\"", "policy.tries"]),
+        ("--unset until", &["--unset", "\"until\"", "policy.tries"]),
         ("--unset policy.tryes", &["\"policy.tryes\" is not a field"]),
         ("--unset action.sample", &["action", "is missing"]),
         ("--tries 0", &["tries", "1 to 1000"]),

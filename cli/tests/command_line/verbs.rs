@@ -107,6 +107,7 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
             queue: "images".into(),
             payload: expected.to_vec().into(),
             progress_timeout_ms,
+            job: false,
         });
         assert_eq!(action(&format!("--queue images {flags}")).await, worker);
     }

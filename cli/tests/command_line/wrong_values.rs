@@ -260,6 +260,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_name_case("namespace set", "mail-domains", "shop"),
     invalid_case("namespace set", "tasks-max", "shop", "x", NUMBER),
     invalid_case("namespace set", "running-max", "shop", "x", NUMBER),
+    invalid_case("namespace set", "backlog-max", "shop", "9x", "512M"),
     invalid_name_case("namespace set", "notify", "shop"),
     invalid_case("channel set", "format", "ops https://example.org", "irc", "slack"),
     invalid_case("cluster backup", "passphrase-file", "backup.sched", "/no/such/file", "No such file"),

@@ -2,7 +2,7 @@
 //!
 //! The trace is a task-local value, so that no method needs a parameter for it. The client only passes it on, and records no spans.
 
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_proto::metadata::TRACEPARENT;
 use std::future::Future;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};

@@ -6,7 +6,7 @@ use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
 use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::task::DeliveryGuarantee;
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_fake::{FakeLeader, WorkerStream, credentials};
 use sched_proto::action::{Action, SampleAction, WorkerAction};
 use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_to_wire};
@@ -45,7 +45,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
         action: Action::Worker(WorkerAction {
             queue: "q".into(),
             payload: payload.to_owned().into(),
-            progress_timeout_ms: None,
+            ..WorkerAction::default()
         }),
         time_limit: None,
         params: vec![("k".into(), "v".into())],
@@ -331,6 +331,7 @@ fn run_with_progress_timeout(number: u64, payload: &str, progress_timeout_ms: u6
             queue: "q".into(),
             payload: payload.to_owned().into(),
             progress_timeout_ms: Some(progress_timeout_ms),
+            job: false,
         }),
         ..job(number, "")
     })

@@ -78,6 +78,8 @@ pub struct NamespaceRules {
     /// Channels that are notified of a task's problems if the task names no channel itself. If this list is empty, the cluster's default
     /// channels are used.
     pub notify: Vec<String>,
+    /// Maximum total size of the calls that wait, run or have failed. The default depends on the size of the nodes' disks.
+    pub backlog_bytes_max: Option<u64>,
 }
 
 impl Default for NamespaceRules {
@@ -92,6 +94,7 @@ impl Default for NamespaceRules {
             images: AllowList::ANY,
             running_max: None,
             notify: Vec::new(),
+            backlog_bytes_max: None,
         }
     }
 }

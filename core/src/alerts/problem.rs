@@ -7,15 +7,15 @@
 
 use crate::access::NamespaceRules;
 use crate::alerts::channel::Channel;
-use crate::alerts::report::Report;
+use crate::alerts::report::{Incident, Report};
 use crate::config::Config;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::ids::TaskId;
+use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use crate::tables::{Key, Table, View, decode_record, read_record};
 use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
-use crate::workers::session::ACTION_KIND_QUEUE_PREFIX;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -97,6 +97,11 @@ impl ProblemId {
         let subject = format!("{queue}-{:08x}", stable_hash(own.join(" ").as_bytes()) as u32);
         let kind = if kind == ProblemKind::Waiting { kind } else { ProblemKind::Queue };
         Self::new(kind, &status.namespace, subject)
+    }
+
+    /// Returns the id of the problem for a job's calls that have failed with the same [cause](crate::jobs::calls::FailureCause).
+    pub fn for_cause(namespace: &str, task: TaskId, cause: u32) -> Self {
+        Self::new(ProblemKind::Failing, namespace, format!("{task}-{cause:08x}"))
     }
 
     /// Returns the id of the problem that opens if notifications from `namespace` cannot be delivered to `to`.
@@ -219,9 +224,9 @@ impl Problem {
         self.quiet_ms().is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
     }
 
-    /// Whether a queue's failure count has just doubled, so that its problem should be announced again.
+    /// Whether the number of a queue's or a job's failures has just doubled, so that its problem should be announced again.
     pub(crate) fn has_doubled(&self) -> bool {
-        self.id.kind == ProblemKind::Queue
+        (self.id.kind == ProblemKind::Queue || matches!(self.report.incident, Incident::CallsFailed { .. }))
             && self.reports >= GROWTH_REPORTS_MIN
             && self.reports.is_power_of_two()
             && self.reported_at.millis_since(self.announced_at) >= GROWTH_INTERVAL_MS_MIN

@@ -28,8 +28,6 @@ pub struct Report {
     pub run: Option<RunId>,
     /// Name of the task or of the receiver.
     pub name: Option<String>,
-    /// The task's [`job_title`](crate::task::TaskSpec::job_title).
-    pub job_title: Option<String>,
     /// The [shared queue](crate::task::TaskStatus::shared_queue) that the report is about. If this is set, `task` is just one of the
     /// affected tasks.
     pub queue: Option<String>,
@@ -60,6 +58,8 @@ pub enum Incident {
     Missed { range: MissedRange, can_backfill: bool },
     /// The task has lost its upstream tasks.
     Orphaned(NoRunReason),
+    /// `count` calls of a job have failed with the same `cause`, and `run` is the newest of them.
+    CallsFailed { run: RunSummary, cause: u32, count: u64 },
     /// A run has succeeded after earlier runs failed.
     Recovered(RunSummary),
     /// The task got a new run after it had missed occurrences.
@@ -83,6 +83,8 @@ pub enum Incident {
     ChannelSet,
     /// The channel was deleted.
     ChannelDeleted,
+    /// The last failed call with a cause was retried, dismissed or deleted. The value says why that call had failed.
+    CallsSettled(RunReason),
 }
 
 /// The details that a report stores about an ended or lost run.
@@ -119,8 +121,7 @@ impl Report {
     /// Fails if the tables cannot be read.
     pub fn for_task(view: &impl View, id: TaskId, incident: Incident) -> Result<Self, StorageFault> {
         let task: Option<Task> = read_record(view, &Key::Task(id))?;
-        let (job_title, name) = task.map(|task| (task.spec.job_title(), task.spec.name)).unwrap_or_default();
-        Ok(Self { incident, name, job_title, task: Some(id), ..Self::default() })
+        Ok(Self { incident, name: task.and_then(|task| task.spec.name), task: Some(id), ..Self::default() })
     }
 
     /// Returns a report about a run, with the end of its output.

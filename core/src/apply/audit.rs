@@ -110,6 +110,10 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
         }
         (Command::DismissProblem(id), _) => format!("problem {}/{id}", id.namespace),
         (Command::SettleQueue { namespace, queue, .. }, _) => format!("queue {namespace}/{queue}"),
+        (Command::Enqueue { .. }, Reply::Runs(runs)) => match runs[..] {
+            [first, .., last] => format!("runs {first}..{last}"),
+            _ => format!("run {}", runs.first()?),
+        },
         (Command::Configure { .. }, _) => "settings".to_owned(),
         (Command::ClearSpool { .. }, _) => "spool".to_owned(),
         (Command::Shutdown { .. } | Command::Start, _) => "scheduler".to_owned(),

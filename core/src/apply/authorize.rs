@@ -10,7 +10,7 @@ use crate::alerts::problem::Problem;
 use crate::call::Call;
 use crate::command::{AccessChange, Command, CommandWithOrigin};
 use crate::error::Rejection;
-use crate::workers::session::NODE_QUEUE;
+use crate::run::queue::NODE_QUEUE;
 use std::rc::Rc;
 
 /// Rejects a command if its caller is not authorized. Also stores the caller in `ctx`, for the command's handler.
@@ -47,9 +47,9 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
                 access.check_calendar_source(source)?;
             }
         }
-        Command::DeleteCalendar { namespace, .. } | Command::SettleQueue { namespace, .. } => {
-            access.check_namespace(namespace)?
-        }
+        Command::DeleteCalendar { namespace, .. }
+        | Command::SettleQueue { namespace, .. }
+        | Command::Enqueue { namespace, .. } => access.check_namespace(namespace)?,
         Command::Access(change) => match &**change {
             AccessChange::SetSecret { namespace, .. } | AccessChange::DeleteSecret { namespace, .. } => {
                 access.check_namespace(namespace)?;

@@ -8,15 +8,16 @@ use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use crate::history::minute::{self, start_of_minute};
 use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
+use crate::jobs::CallStage;
 use crate::limits;
 use crate::run::Run;
-use crate::run::queue::QueueColumn;
+
 use crate::tables::codec::{Kind, encode};
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
+use crate::task::trace::TraceContext;
 use crate::task::{OccurrenceOutcome, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
-use crate::trace::TraceContext;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -60,12 +61,26 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) trace: Option<TraceContext>,
     /// Cached rights of the callers in this log entry.
     pub(crate) callers: BTreeMap<Principal, Rc<Access>>,
-    /// The task that the previous command created, if any.
-    pub(crate) submitted: Option<TaskId>,
+    /// The call that the previous command created, or the first run of the task that it created.
+    pub(crate) submitted: Option<RunId>,
     /// Lines for the audit log.
     pub(crate) lines: PendingAuditLines,
     /// Changes that this log entry makes to queue counters, as the queue's encoded key, the column, and the amount.
-    pub(crate) queue_changes: Vec<(Vec<u8>, QueueColumn, i64)>,
+    pub(crate) queue_changes: Vec<(Vec<u8>, usize, i64)>,
+    /// Changes of calls that the counters of their jobs and lanes do not show yet.
+    pub(crate) call_changes: Vec<CallChange>,
+}
+
+/// The stage of a call, and its lane if a lane counts it.
+type CallPlace = (CallStage, Option<u64>);
+
+/// The move of a call from one place to another. `None` means that the call is created or deleted.
+pub(crate) struct CallChange {
+    pub(crate) task: TaskId,
+    pub(crate) from: Option<CallPlace>,
+    pub(crate) to: Option<CallPlace>,
+    pub(crate) ended_at: Timestamp,
+    pub(crate) ran_ms: u64,
 }
 
 /// State that [`ApplyContext::rollback`] restores, besides the staged changes.
@@ -73,6 +88,7 @@ pub(crate) struct Savepoint {
     meta: SchedulerMetadata,
     next_position: u32,
     queue_changes: usize,
+    call_changes: usize,
 }
 
 impl<'a> ApplyContext<'a> {
@@ -104,6 +120,7 @@ impl<'a> ApplyContext<'a> {
             submitted: None,
             lines: PendingAuditLines::default(),
             queue_changes: Vec::new(),
+            call_changes: Vec::new(),
         };
         ctx.flush_minute_totals()?;
         Ok(ctx)
@@ -148,6 +165,7 @@ impl<'a> ApplyContext<'a> {
             meta: self.meta.clone(),
             next_position: self.next_position,
             queue_changes: self.queue_changes.len(),
+            call_changes: self.call_changes.len(),
         }
     }
 
@@ -156,6 +174,7 @@ impl<'a> ApplyContext<'a> {
         self.meta = mark.meta;
         self.next_position = mark.next_position;
         self.queue_changes.truncate(mark.queue_changes);
+        self.call_changes.truncate(mark.call_changes);
         self.effects.clear();
     }
 

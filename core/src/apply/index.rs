@@ -6,7 +6,8 @@ use crate::calendar::calendars_in_use;
 use crate::command::LeaderHint;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
-use crate::run::WaitReason::{Blocked, Ready};
+use crate::jobs::{CallStage, Refresh};
+use crate::run::WaitReason::{Backlog, Blocked, Ready};
 use crate::run::queue::QueueColumn;
 use crate::run::{Run, RunOutcome, RunState};
 use crate::tables::{Key, ReadyPosition, TaskList, WaitingEntry};
@@ -40,10 +41,15 @@ pub(crate) fn task_expiry_key(id: TaskId, status: &TaskStatus) -> Option<Key<'st
     Some(Key::Expiry(status.next_expiry()?, id))
 }
 
-/// Returns a task's key in its queue's index of failed jobs, or `None` if the task is not a failed job.
-pub(crate) fn failed_job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
+/// Returns a task's key in its queue's index of failed one-shot tasks, or `None` if it is no such task.
+pub(crate) fn failed_in_queue_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
     status.queue_counter().filter(|(_, column)| *column == QueueColumn::Failed)?;
-    Some(Key::FailedJob(&status.namespace, status.job_queue()?, status.ended_at?, id))
+    Some(Key::FailedInQueue(&status.namespace, status.one_shot_queue()?, status.ended_at?, id))
+}
+
+/// Returns a task's key in the index of jobs, or `None` if the task is not a job.
+pub(crate) fn job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
+    Some(Key::Job(&status.namespace, status.job.as_ref().and(status.queue.as_ref())?, id))
 }
 
 /// Returns a task's sort time for each list in [`TaskList::ALL`]. An element is `None` if the task is not in that list.
@@ -62,7 +68,12 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
 /// Returns the index keys of a run. An unfinished run is in the index of unfinished runs and in the index for its state. It is also in the
 /// waiting queue if it has a timer that the `Due` command must handle. A child run uses the indexes of children instead of the index of
 /// unfinished runs, and has no keys once it has ended.
-pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
+///
+/// A call is also in its job's index of calls. It joins the index of unfinished runs only when it is admitted, so that a backlog does not
+/// bury the runs of other tasks.
+pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
+    let (stage, (ended, number)) = (run.call_stage(), run.call_position());
+    let call = stage.map(|stage| Key::JobCall(run.id.task, stage, ended, number));
     let (policy, at) = (&run.policy, run.scheduled_at);
     // Give backfill runs the lowest priority. They have the oldest due times, so they would otherwise delay all regular runs until the
     // backfill ends.
@@ -75,6 +86,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, priority, at, run.id))
         }
+        RunState::Pending(Backlog) => run.lane().map(|lane| Key::Backlog(run.id.task, lane, at, number)),
         // Other pending runs need no index, because the status of their task lists them.
         RunState::Pending(_) => None,
         RunState::Expanded => Some(Key::Expanded(run.id)),
@@ -87,7 +99,8 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
             let outcome = run_outcome(run.state);
             return [
                 run.ended_at.map(|ended| Key::Ended(outcome, at, run.id, ended)),
-                Some(Key::EndedOfTask(run.id.task, outcome, run.id.number)),
+                call.or(Some(Key::EndedOfTask(run.id.task, outcome, number))),
+                None,
                 None,
                 None,
             ];
@@ -96,8 +109,10 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     let worker = run.required_worker();
     let is_selective = run.state.is_ready() && run.uses_capacity() && run.is_selective_in_group();
     let is_lost = run.state.is_lost();
+    let awaits_admission = matches!(stage, Some(CallStage::Scheduled | CallStage::Backlog));
     [
-        Some(worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
+        call,
+        (!awaits_admission).then(|| worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
         worker
             .filter(|_| !is_lost)
             .map(|worker| Key::WorkerChild(worker, run.id))
@@ -147,7 +162,7 @@ impl ApplyContext<'_> {
         }
         let expiry = |status: Option<&TaskStatus>| task_expiry_key(id, status?);
         self.move_key(&expiry(old), &expiry(new));
-        let [failed_before, failed] = [old, new].map(|status| failed_job_key(id, status?));
+        let [failed_before, failed] = [old, new].map(|status| failed_in_queue_key(id, status?));
         self.move_key(&failed_before, &failed);
         self.move_queue_count(old.and_then(TaskStatus::queue_counter), new.and_then(TaskStatus::queue_counter));
         match new {
@@ -158,6 +173,7 @@ impl ApplyContext<'_> {
             Some(status) => self.put(&Key::Status(id), status),
             None => self.delete(&Key::Status(id)),
         }
+        self.update_job_indexes(id, old, new);
         self.update_calendar_uses(id, old, new);
         let [needed_before, needed] = [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
         self.move_keys(&needed_before.unwrap_or_default(), &needed.unwrap_or_default());
@@ -204,6 +220,10 @@ impl ApplyContext<'_> {
         let old = self.status(id)?;
         let mut status = old.clone();
         change(self, &mut status)?;
+        // The end of a call leaves its job's status as it is, so the write can be saved.
+        if status.job.is_some() && status == old {
+            return Ok(());
+        }
         Ok(self.update_status(id, &old, &status)?)
     }
 
@@ -252,6 +272,25 @@ impl ApplyContext<'_> {
                 TaskList::Missed | TaskList::Failed | TaskList::Terminated => continue,
             };
             *count = *count + u64::from(after.is_some()) - u64::from(before.is_some());
+        }
+    }
+
+    /// Updates the index of jobs and the counters of a job's queue. If the job has changed, asks the leader to update its calls.
+    fn update_job_indexes(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
+        let [before, after] = [old, new].map(|status| job_key(id, status?));
+        self.move_key(&before, &after);
+        let [before, after] = [old, new].map(|status| status?.queue_counts_of_calls());
+        if before != after {
+            self.add_queue_counts(after, 1);
+            self.add_queue_counts(before, -1);
+        }
+        let Some((old, job)) = old.and_then(|old| Some((old, old.job.as_ref()?))) else { return };
+        match new {
+            None => self.delete_job_records(id),
+            Some(new) if new.generation != old.generation && job.count(&CallStage::UNFINISHED) > 0 => {
+                self.request_sweeping(id, Refresh::Calls(0));
+            }
+            Some(_) => {}
         }
     }
 
@@ -305,6 +344,7 @@ impl ApplyContext<'_> {
         }
         self.move_queue_count(old.and_then(Run::queue_counter), new.and_then(Run::queue_counter));
         self.update_child_counts(old, new)?;
+        self.track_call(old, new)?;
         self.update_group(old, new)
     }
 

@@ -13,6 +13,7 @@ mod ctx;
 pub(crate) mod dependencies;
 mod history;
 mod index;
+mod jobs;
 mod requests;
 mod runs;
 mod switch;
@@ -22,7 +23,7 @@ pub(crate) mod workers;
 
 use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
 use crate::error::{Rejection, StorageFault};
-use crate::ids::TaskId;
+use crate::ids::{RunId, TaskId};
 use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
 use alerts::{notice, problems};
@@ -30,6 +31,7 @@ pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
 use dependencies::needs;
 use history::retain;
+use jobs::{enqueue, sweep};
 use runs::complete::AttemptReport;
 use runs::{assign, backfill, cancel, children, complete, due, queue, resolve, retry, trigger};
 use tasks::{calendar, dequeue, fire, move_task, pause, search, spool, submit, update};
@@ -37,7 +39,8 @@ pub use workers::session::decide_held_attempt_action;
 use workers::{session, worker};
 
 pub(crate) use index::{
-    failed_job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
+    failed_in_queue_key, job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key,
+    task_list_sort_times,
 };
 
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
@@ -56,14 +59,27 @@ pub fn apply_entry<V: View>(
     }
     let mut ctx = ApplyContext::begin(staged, at, entry.now)?;
     let mut outcomes = Vec::with_capacity(entry.items.len());
-    for item in &entry.items {
+    for (position, item) in entry.items.iter().enumerate() {
         let last_task = ctx.meta.last_task;
-        outcomes.push(apply_item(&mut ctx, item)?);
-        ctx.submitted = (ctx.meta.last_task > last_task).then_some(TaskId(ctx.meta.last_task));
+        let mut outcome = apply_item(&mut ctx, item)?;
+        ctx.submitted = match (&item.command, &outcome.reply) {
+            (Command::Enqueue { .. }, Ok(Reply::Runs(runs))) => runs.first().copied(),
+            _ => (ctx.meta.last_task > last_task).then_some(RunId::new(TaskId(ctx.meta.last_task), 1)),
+        };
+        if entry.items.get(position + 1).is_none_or(|next| needs_settled_calls(&next.command)) {
+            ctx.settle_calls()?;
+            outcome.effects.append(&mut ctx.take_effects());
+        }
+        outcomes.push(outcome);
     }
     ctx.write_queue_counts()?;
     ctx.finish();
     Ok(outcomes)
+}
+
+/// Whether the counters of jobs must be up to date before this command. The commands that come in large numbers do not read them.
+fn needs_settled_calls(command: &Command) -> bool {
+    !matches!(command, Command::Enqueue { .. } | Command::Complete { .. } | Command::Nack { .. })
 }
 
 impl MemTables {
@@ -216,6 +232,17 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Problems { open, close, review } => problems::update(ctx, open, close, review),
         Command::DismissProblem(id) => problems::dismiss(ctx, id),
         Command::SettleQueue { namespace, queue, retry, until } => queue::settle(ctx, namespace, queue, *retry, *until),
+        Command::Enqueue { namespace, calls, new_jobs, default_quota } => {
+            enqueue::enqueue(ctx, namespace, calls, new_jobs, *default_quota)
+        }
+        Command::Publish { task, add, remove, policy, retires } => {
+            jobs::publish(ctx, task, *add, remove, policy.as_ref(), *retires)
+        }
+        Command::ChangeCalls { task, action, filter } => {
+            Ok(Reply::Sweep(Box::new(sweep::change_calls(ctx, task, *action, filter)?)))
+        }
+        Command::Sweep { task } => sweep::take_step(ctx, *task),
+        Command::DeleteCalls { task, count } => jobs::delete_oldest_calls(ctx, *task, *count),
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
         Command::Restored { message, skipped_ids } => upgrade::mark_restored(ctx, message, *skipped_ids),
         Command::SourceRead { namespace, name, generation, problem } => {

@@ -4,6 +4,7 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
+use crate::tables::keys;
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 
 /// Raises the feature level to `level` if `now` is true. Otherwise, only records the time at which all members were first seen to support
@@ -42,6 +43,14 @@ pub(crate) fn mark_restored(
     let meta = &mut ctx.meta;
     for counter in [&mut meta.last_task, &mut meta.skipped_task_ids, &mut meta.last_access_token] {
         *counter = counter.saturating_add(skipped_ids);
+    }
+    // Skip run numbers too. An application may hold the id of a call that was made after the backup, and must not get another call for it.
+    for (key, _) in keys::Job::prefix().scan(&ctx.staged, usize::MAX)? {
+        let (.., task) = keys::Job::parts(&key)?;
+        ctx.change_status(task, |_, status| {
+            status.runs_created += skipped_ids;
+            Ok(())
+        })?;
     }
     ctx.meta.shutdown = Some(message.to_owned());
     ctx.meta.restored_from = Some(ctx.now());

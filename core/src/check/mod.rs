@@ -11,7 +11,8 @@ pub use audit::check_audit;
 use crate::access::{AccessToken, ClusterKeyRecord, Namespace, Principal, Provider, Secret};
 use crate::alerts::problem::{Problem, ProblemKind};
 use crate::apply::{
-    failed_job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
+    failed_in_queue_key, job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key,
+    task_list_sort_times,
 };
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::command::SpoolOp;
@@ -19,6 +20,9 @@ use crate::error::StorageFault;
 use crate::history::minute::MinuteTotals;
 use crate::history::outcomes::OutcomeRecord;
 use crate::ids::{RunId, TaskId};
+use crate::jobs::calls::FailureCause;
+use crate::jobs::{CallStage, Lane};
+use crate::limits::ADMITTED_CALLS_MAX;
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::children::Children;
 use crate::run::queue::QueueCounts;
@@ -53,6 +57,10 @@ struct State {
     calendar_counts: BTreeMap<Vec<u8>, u64>,
     tokens: BTreeMap<u64, AccessToken>,
     task_counts: BTreeMap<Vec<u8>, u64>,
+    lanes: BTreeMap<(TaskId, u64), Lane>,
+    causes: BTreeMap<(TaskId, u32), FailureCause>,
+    backlog_bytes: BTreeMap<Vec<u8>, u64>,
+    call_keys: BTreeMap<Vec<u8>, Vec<u64>>,
     /// The keys of each table.
     indexes: [BTreeSet<Vec<u8>>; Table::ALL.len()],
 }
@@ -126,7 +134,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 30] = [
+const INVARIANTS: [Invariant; 33] = [
     indexes_match_records,
     counters_match_records,
     tasks_list_their_unfinished_runs,
@@ -157,9 +165,13 @@ const INVARIANTS: [Invariant; 30] = [
     task_list_indexes_match_tasks,
     access_records_are_indexed,
     namespaces_count_their_tasks,
+    jobs_count_their_calls,
+    jobs_leave_no_work_undone,
+    keys_list_their_calls,
 ];
 
-/// Checks that each task and run has exactly the index entries that follow from its record, and that each label is indexed.
+/// Checks that each task and run has exactly the index entries that follow from its record, and that each label is indexed. Large
+/// arguments and results of calls are checked like index entries.
 fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let mut expect = |key: Key<'_>, what: String| {
@@ -172,13 +184,16 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
         for key in task_index_key(*id, status)
             .into_iter()
             .chain(task_expiry_key(*id, status))
-            .chain(failed_job_key(*id, status))
+            .chain(failed_in_queue_key(*id, status))
+            .chain(job_key(*id, status))
         {
             expect(key, format!("task {id}"));
         }
     }
     for (id, run) in &state.runs {
-        for key in run_index_keys(run).into_iter().flatten() {
+        let arguments = run.has_arguments_record().then_some(Key::Arguments(*id));
+        let result = run.call.as_ref().and_then(|call| call.has_large_result.then_some(Key::LargeResult(*id)));
+        for key in run_index_keys(run).into_iter().chain([arguments, result]).flatten() {
             expect(key, format!("run {id}"));
         }
     }
@@ -187,7 +202,9 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
             expect(Key::Label(&task.spec.namespace, label, value, *id), format!("label {label} of task {id}"));
         }
     }
-    for table in [Table::Waiting, Table::Ready, Table::Running, Table::Ended, Table::Groups] {
+    for table in
+        [Table::Waiting, Table::Ready, Table::Running, Table::Ended, Table::Groups, Table::Calls, Table::Payloads]
+    {
         // In the table `Groups`, check only the entries for blocked runs, because other invariants cover the remaining entries.
         for key in
             state.index(table).iter().filter(|key| table != Table::Groups || keys::Blocked::decode(key).is_some())
@@ -245,8 +262,8 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that each unfinished run is in exactly one of its task's two lists, `live` and `deferred`. Ended runs, lost runs and child runs
-/// must be in neither list.
+/// Checks that each unfinished run is in exactly one of its task's two lists, `live` and `deferred`. Ended runs, lost runs, child runs
+/// and calls must be in neither list.
 fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     let mut listed: BTreeMap<RunId, bool> = BTreeMap::new();
     for (id, status) in &state.statuses {
@@ -259,7 +276,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     }
     for (id, run) in &state.runs {
         let expected = match run.state {
-            state if state.is_terminal() || run.child.is_some() => None,
+            state if state.is_terminal() || !is_listed_by_task(run) => None,
             RunState::Pending(Deferred) => Some(true),
             RunState::Lost { .. } => None,
             _ => Some(false),
@@ -359,7 +376,7 @@ fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
 /// Checks that retention (the deletion of old runs) can reach every ended run. Retention starts at the run that the task records as its
 /// oldest, so no ended run may have a lower number.
 fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) {
-    for (id, run) in state.runs.iter().filter(|(_, run)| run.state.is_terminal() && run.child.is_none()) {
+    for (id, run) in state.runs.iter().filter(|(_, run)| run.state.is_terminal() && is_listed_by_task(run)) {
         let status = state.statuses.get(&id.task);
         let oldest = status.and_then(|status| status.oldest[usize::from(run.state != RunState::Finished)]);
         if oldest.is_none_or(|oldest| oldest.number > id.number) {
@@ -386,12 +403,12 @@ fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) 
     }
 }
 
-/// Checks that a due run is paused if and only if its task is paused.
+/// Checks that a due run is paused if and only if its task is paused. Calls wait in the backlog instead.
 fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
         let is_due = matches!(run.state, RunState::Pending(Ready | Blocked | Paused));
         let is_paused = state.statuses.get(&id.task).is_some_and(|task| task.pause.is_some());
-        if is_due && is_paused != (run.state == RunState::Pending(Paused)) {
+        if is_due && run.call.is_none() && is_paused != (run.state == RunState::Pending(Paused)) {
             findings.push(format!("run {id} is {:?}, but the pause of its task is {is_paused}", run.state));
         }
     }
@@ -520,6 +537,11 @@ fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
     for (key, column) in jobs.chain(state.runs.values().filter_map(Run::queue_counter)) {
         expected.entry(key.encode()).or_default()[column as usize] += 1;
     }
+    for (key, counts) in state.statuses.values().filter_map(TaskStatus::queue_counts_of_calls) {
+        for (column, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+            expected.entry(key.encode()).or_default()[column] += count;
+        }
+    }
     if expected != state.queues {
         findings.push(format!("queues count {:?}, expected {expected:?}", state.queues));
     }
@@ -554,7 +576,7 @@ fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<Stri
         let fits = if successors.contains(&id.task) {
             !run.has_started() && !matches!(run.state, RunState::Pending(Ready | Blocked))
         } else {
-            run.state != RunState::Pending(Successor)
+            run.state != RunState::Pending(Successor) || run.call_key().is_some()
         };
         if !fits {
             findings.push(format!("run {id} is {:?}, and the successors are {successors:?}", run.state));
@@ -733,6 +755,99 @@ fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
+/// Checks the counters of calls: by stage, by lane, by cause of failure, and their bytes by namespace.
+fn jobs_count_their_calls(state: &State, findings: &mut Vec<String>) {
+    let (mut stages, mut causes, mut bytes) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    let mut lanes = BTreeMap::<_, Lane>::new();
+    for (run, stage) in state.calls() {
+        let task = run.id.task;
+        stages.entry(task).or_insert([0; CallStage::ALL.len()])[stage as usize] += 1;
+        *bytes.entry(Key::BacklogBytes(&run.namespace).encode()).or_insert(0) += run.backlog_bytes();
+        if let Some(id) = run.failure_cause() {
+            *causes.entry((task, id)).or_insert(0) += 1;
+        }
+        if let Some(id) = run.lane() {
+            let lane = lanes.entry((task, id)).or_default();
+            lane.backlog += u64::from(stage == CallStage::Backlog);
+            lane.admitted += u64::from(stage == CallStage::Admitted);
+        }
+    }
+    bytes.retain(|_, bytes| *bytes > 0);
+    let counted = state.statuses.iter().filter_map(|(id, status)| Some((*id, status.job.as_ref()?.counts)));
+    for (name, is_right) in [
+        ("stage", counted.filter(|(_, counts)| counts.iter().any(|count| *count > 0)).eq(stages)),
+        ("cause", state.causes.iter().map(|(id, cause)| (*id, cause.count)).eq(causes)),
+        ("lane", state.lanes == lanes),
+        ("namespace", state.backlog_bytes == bytes),
+    ] {
+        if !is_right {
+            findings.push(format!("the counters of calls by {name} differ from the calls"));
+        }
+    }
+}
+
+/// Checks that a job has asked the leader for `Sweep` if it has an incomplete sweep, an outdated admitted call, or a lane that could admit
+/// more calls. Also checks that retention reaches every ended call, and that a deleted job leaves no records.
+fn jobs_leave_no_work_undone(state: &State, findings: &mut Vec<String>) {
+    let is_sweeping = |task| state.index(Table::Jobs).contains(&Key::Sweeping(task).encode());
+    for (run, stage) in state.calls() {
+        let task = run.id.task;
+        let Some(status @ TaskStatus { job: Some(job), .. }) = state.statuses.get(&task) else { continue };
+        let lane = run.lane().and_then(|id| state.lanes.get(&(task, id)));
+        let needs_sweep = match stage {
+            _ if status.state == TaskState::Terminated => run.state.is_pending(),
+            CallStage::Admitted => status.pause.is_some() || run.generation != status.generation,
+            _ => status.pause.is_none() && lane.is_some_and(|lane| lane.admitted < ADMITTED_CALLS_MAX),
+        };
+        let oldest = CallStage::ENDED.iter().position(|ended| *ended == stage).map(|index| job.oldest[index]);
+        let escapes_retention = oldest.is_some_and(|oldest| oldest.is_none_or(|at| at > run.call_position().0));
+        if escapes_retention || needs_sweep && !is_sweeping(task) {
+            findings.push(format!("call {} is stuck in the stage {stage:?}", run.id));
+        }
+    }
+    for (id, status) in &state.statuses {
+        if status.job.iter().flat_map(|job| &job.sweeps).any(|sweep| sweep.next.is_some()) && !is_sweeping(*id) {
+            findings.push(format!("a sweep of job {id} is stuck"));
+        }
+    }
+    for key in state.index(Table::Jobs) {
+        let owner = keys::Published::decode(key)
+            .or(keys::Sweeping::decode(key))
+            .or(keys::JobMinute::decode(key).map(|(task, _)| task))
+            .or(keys::Job::decode(key).map(|(.., task)| task));
+        if let Some(task) = owner.filter(|task| !state.statuses.contains_key(task)) {
+            findings.push(format!("the deleted job {task} has left the record {key:02x?}"));
+        }
+    }
+}
+
+/// Checks that each key lists only calls that have it, among them all unfinished ones. Only the second call of a key is a successor.
+fn keys_list_their_calls(state: &State, findings: &mut Vec<String>) {
+    let mut listed = 0;
+    for (run, stage) in state.calls() {
+        let Some(key) = run.call_key() else { continue };
+        let numbers = state.call_keys.get(&Key::CallKey(run.id.task, key).encode()).map_or(&[][..], Vec::as_slice);
+        let place = numbers.iter().position(|number| *number == run.id.number);
+        listed += usize::from(place.is_some());
+        let fits = match run.state {
+            _ if stage.is_ended() => place.is_none() || numbers.len() == 1,
+            RunState::Pending(Delayed { .. }) => matches!(place, Some(0 | 1)),
+            other => place == Some(usize::from(other == RunState::Pending(Successor))),
+        };
+        if !fits {
+            findings.push(format!("call {} is {:?}, but its key lists {numbers:?}", run.id, run.state));
+        }
+    }
+    if listed != state.call_keys.values().flatten().count() {
+        findings.push("a key lists a call that does not have it".to_owned());
+    }
+}
+
+/// Whether the lists and counters of runs in the task's status include this run.
+fn is_listed_by_task(run: &Run) -> bool {
+    run.child.is_none() && run.call.is_none()
+}
+
 /// Tables that the functions in `INVARIANTS` do not need. [`check_audit`] reads `Audit` directly, and [`check_problems`] reads `Notices`
 /// directly.
 const UNCHECKED_TABLES: [Table; 4] = [Table::Ledger, Table::Requests, Table::Audit, Table::Notices];
@@ -742,17 +857,18 @@ const RECORD_TABLES: [Table; 5] = [Table::Tasks, Table::Status, Table::Runs, Tab
 
 impl State {
     fn read(view: &impl View) -> Result<Self, StorageFault> {
-        const PAGE_SIZE: usize = 1024;
         let mut state = Self::default();
         for table in Table::ALL.into_iter().filter(|table| !UNCHECKED_TABLES.contains(table)) {
+            // A payload can have a megabyte, so read only a few at a time.
+            let page_size = if table == Table::Payloads { 16 } else { 1024 };
             let mut next = Some(Vec::new());
             while let Some(from) = next {
                 // 2048 bytes of `0xff` sort after every key, because all keys are shorter than that.
-                let page = view.scan(table, &from, &[0xff; 2048], PAGE_SIZE)?;
+                let page = view.scan(table, &from, &[0xff; 2048], page_size)?;
                 for (key, value) in &page {
                     state.set(table, key, Some(value))?;
                 }
-                next = page.get(PAGE_SIZE - 1).map(|(last, _)| [last.as_slice(), &[0]].concat());
+                next = page.get(page_size - 1).map(|(last, _)| [last.as_slice(), &[0]].concat());
             }
         }
         Ok(state)
@@ -776,6 +892,10 @@ impl State {
             Some(Kind::Calendar) => write.apply(&mut self.calendars, key.to_vec())?,
             Some(Kind::CalendarCount) => write.apply(&mut self.calendar_counts, key.to_vec())?,
             Some(Kind::TaskCount) => write.apply(&mut self.task_counts, key.to_vec())?,
+            Some(Kind::Lane) => write.apply(&mut self.lanes, keys::Lane::parts(key)?)?,
+            Some(Kind::FailureCause) => write.apply(&mut self.causes, keys::FailureCause::parts(key)?)?,
+            Some(Kind::BacklogBytes) => write.apply(&mut self.backlog_bytes, key.to_vec())?,
+            Some(Kind::CallKey) => write.apply(&mut self.call_keys, key.to_vec())?,
             Some(Kind::Meta) => self.meta = write.decode()?.unwrap_or_default(),
             // No invariant reads these records. They are decoded only to find damage.
             Some(Kind::SourceStatus) => _ = write.decode::<SourceStatus>()?,
@@ -796,12 +916,16 @@ impl State {
         Ok(())
     }
 
-    /// Returns a task's runs. Child runs are left out, because the task's lists and counters do not include them either.
+    /// Returns a task's runs. Child runs and calls are left out, because the task's lists and counters do not include them either.
     fn runs_of(&self, task: TaskId) -> impl Iterator<Item = &Run> {
         self.runs
             .range(RunId::new(task, 0)..=RunId::new(task, u64::MAX))
             .map(|(_, run)| run)
-            .filter(|run| run.child.is_none())
+            .filter(|run| is_listed_by_task(run))
+    }
+
+    fn calls(&self) -> impl Iterator<Item = (&Run, CallStage)> {
+        self.runs.values().filter_map(|run| Some((run, run.call_stage()?)))
     }
 
     fn index(&self, table: Table) -> &BTreeSet<Vec<u8>> {

@@ -55,6 +55,17 @@ pub enum LeaderHint {
         /// Worker session to which the attempt is assigned.
         session: SessionId,
     },
+    /// The worker must give back a prefetched attempt unless it has started, because its job was paused or changed.
+    Recall {
+        /// Run.
+        run: RunId,
+        /// Attempt.
+        token: AttemptToken,
+        /// Worker session to which the attempt is assigned.
+        session: SessionId,
+    },
+    /// A job has work for the command `Sweep`.
+    WakeSweeper,
     /// A run changed its state.
     RunChanged {
         /// Run.

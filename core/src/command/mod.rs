@@ -23,12 +23,13 @@ use crate::config::Config;
 use crate::error::Rejection;
 use crate::history::ledger::MissedRange;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
+use crate::jobs::{CallFilter, NewCall, Release, ReleaseId, Sweep, SweepAction};
 use crate::run::{LostRunOutcome, RunResult};
 use crate::schedule::Schedule;
 use crate::tables::codec::EncodedItem;
-use crate::task::{NextRun, Policy, TaskSpec, TaskState};
+use crate::task::trace::TraceContext;
+use crate::task::{NextRun, Policy, PolicySpec, TaskSpec, TaskState};
 use crate::time::Timestamp;
-use crate::trace::TraceContext;
 use crate::workers::session::{HeldAttemptAction, JournalPosition};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
@@ -446,8 +447,8 @@ pub enum Command {
         /// Whether more tasks are still due after the ticker's current round of firing tasks.
         has_more: bool,
     },
-    /// Assigns the run that the preceding `Submit` in the same log entry creates. The leader cannot use `Assign` for this, because it does
-    /// not know the run's id yet. The reply is the same as for `Assign`.
+    /// Assigns the run that the preceding `Submit` or `Enqueue` in the same log entry creates. The leader cannot use `Assign` for this,
+    /// because it does not know the run's id yet. The reply is the same as for `Assign`.
     AssignSubmitted {
         /// Session that gets the run.
         session: SessionId,
@@ -487,17 +488,62 @@ pub enum Command {
     },
     /// Closes a problem at a user's request. The problem opens again the next time its cause occurs.
     DismissProblem(ProblemId),
-    /// Retries or dismisses the failed jobs of a queue, oldest first. One command handles only a limited number of jobs.
+    /// Retries or dismisses the failed tasks of a queue, oldest first. One command handles only a limited number of tasks.
     SettleQueue {
         /// Namespace.
         namespace: String,
         /// Queue.
         queue: String,
-        /// If true, the jobs are retried. If false, they are dismissed.
+        /// If true, the tasks are retried. If false, they are dismissed.
         retry: bool,
-        /// Cutoff time: jobs that fail after this time are left alone. This includes jobs that an earlier `SettleQueue` command retried and
+        /// Cutoff time: tasks that fail after this time are left alone. This includes those that an earlier `SettleQueue` command retried and
         /// that failed again.
         until: Timestamp,
+    },
+    /// Stores calls of jobs: all of them, or none.
+    Enqueue {
+        /// Namespace of the jobs.
+        namespace: String,
+        /// The calls, which the leader has validated.
+        calls: Vec<NewCall>,
+        /// Definitions for the called jobs that did not exist when the leader prepared the command.
+        new_jobs: Vec<(TaskSpec, Policy)>,
+        /// The namespace's quota in bytes if its rules set none. The leader derives it from the size of the disks.
+        default_quota: u64,
+    },
+    /// Records which releases of an application know a job.
+    Publish {
+        /// The job.
+        task: TaskRef,
+        /// A release that knows the job.
+        add: Option<Release>,
+        /// Releases that have no workers any more.
+        remove: Vec<ReleaseId>,
+        /// The policies in the application's code, if they have changed.
+        policy: Option<PolicySpec>,
+        /// Whether to dequeue the job if no release knows it, and none of its calls is unfinished or has failed.
+        retires: bool,
+    },
+    /// Starts to retry or cancel the calls of a job that match a filter.
+    ChangeCalls {
+        /// The job.
+        task: TaskRef,
+        /// What happens to the calls.
+        action: SweepAction,
+        /// Selects the calls.
+        filter: CallFilter,
+    },
+    /// Takes one step of the work that a job has left to the leader ([`crate::tables::Key::Sweeping`]).
+    Sweep {
+        /// The job.
+        task: TaskId,
+    },
+    /// Deletes a job's oldest finished, cancelled and dismissed calls, to free disk space.
+    DeleteCalls {
+        /// The job.
+        task: TaskId,
+        /// Number of calls. One command deletes only a limited number.
+        count: u32,
     },
 }
 
@@ -537,6 +583,9 @@ impl Command {
             Command::DismissProblem(_) => Call::DismissProblem,
             Command::SettleQueue { .. } => Call::SettleQueue,
             Command::Upgrade { .. } => Call::Upgrade,
+            Command::Enqueue { .. } => Call::Enqueue,
+            Command::Publish { .. } => Call::ApplyApp,
+            Command::ChangeCalls { .. } => Call::ChangeCalls,
             Command::Access(change) => change.call(),
             Command::Drain { .. }
             | Command::Fire { .. }
@@ -548,6 +597,8 @@ impl Command {
             | Command::SessionExpire { .. }
             | Command::SessionAbandon { .. }
             | Command::Retain { .. }
+            | Command::Sweep { .. }
+            | Command::DeleteCalls { .. }
             | Command::SearchedAgain { .. }
             | Command::SetZoneData { .. }
             | Command::Beat
@@ -570,6 +621,8 @@ impl Command {
             | Command::Resume { task, .. }
             | Command::CancelAll { task, .. }
             | Command::Backfill { task, .. }
+            | Command::Publish { task, .. }
+            | Command::ChangeCalls { task, .. }
             | Command::DeleteHistory { task, .. } => Some(task),
             _ => None,
         }
@@ -640,7 +693,7 @@ pub enum Reply {
         /// What the worker must do with each attempt it holds.
         dispositions: Vec<(RunId, AttemptToken, HeldAttemptAction)>,
     },
-    /// Runs that `CancelAll` has cancelled.
+    /// The runs that `CancelAll` has cancelled, or the run for each call of `Enqueue`.
     Runs(Vec<RunId>),
     /// Result of `Backfill`.
     Backfilled {
@@ -668,6 +721,8 @@ pub enum Reply {
         /// Token id.
         id: u64,
     },
+    /// Result of `ChangeCalls`: the sweep after its first step.
+    Sweep(Box<Sweep>),
 }
 
 /// A reply stored under a request key.

@@ -2,8 +2,8 @@
 
 use crate::ids::{RequestKey, TaskId};
 use crate::task::NextRun;
+use crate::task::trace::TraceContext;
 use crate::time::Timestamp;
-use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
 
 /// A spooled operation.

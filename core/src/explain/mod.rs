@@ -12,8 +12,11 @@ use crate::dependencies::needs::read_task;
 use crate::error::StorageFault;
 use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent};
 use crate::ids::{RunId, TaskId};
+use crate::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
+use crate::jobs::{CallStage, SweepAction};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
-use crate::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use crate::run::rate::StartLog;
 use crate::run::reason::RunReason;
 use crate::run::{AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
@@ -24,7 +27,7 @@ use crate::tables::{
 use crate::task::{NextRun, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::workers::fleet::find_worker_absence;
-use crate::workers::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
+use crate::workers::session::{DrainedWorker, Session};
 
 /// Maximum number of runs and ledger lines to describe.
 const DESCRIBED_ITEMS_MAX: usize = 10;
@@ -111,7 +114,34 @@ pub fn explain_task(
         lines.push(format!("{count} more runs wait for these to end."));
     }
     explain_history(view, id, &status, &mut lines)?;
+    explain_job(view, id, &status, &mut lines)?;
     Ok(Some(lines))
+}
+
+/// If the task is a job, appends sentences about its calls: how many there are, why some have failed, and what the first one waits for.
+fn explain_job(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), StorageFault> {
+    let Some((job, (_, [scheduled, waiting, running, failed]))) =
+        status.job.as_ref().zip(status.queue_counts_of_calls())
+    else {
+        return Ok(());
+    };
+    lines.push(format!(
+        "Calls of the job: {scheduled} scheduled, {waiting} waiting, {running} running, {failed} failed."
+    ));
+    for cause in FailureCause::read_all(view, id)?.iter().take(DESCRIBED_ITEMS_MAX) {
+        lines.push(format!("  {} × {} (cause {:08x})", cause.count, cause.title(), cause.id));
+    }
+    for sweep in job.sweeps.iter().filter(|sweep| sweep.next.is_some()) {
+        let verb = if sweep.action == SweepAction::Retry { "retried" } else { "cancelled or dismissed" };
+        lines.push(format!("Calls are being {verb}: {} of {} examined.", sweep.examined, sweep.total));
+    }
+    if job.releases.is_empty() {
+        lines.push("No worker has published the job. Check its name and namespace, and start a worker.".to_owned());
+    }
+    for (_, number) in scan_calls(view, id, &[CallStage::Admitted], ALL_POSITIONS, Order::OldestFirst, 1)? {
+        lines.extend(explain_run(view, RunId::new(id, number))?.unwrap_or_default());
+    }
+    Ok(())
 }
 
 /// Whether a task is RUNNING although none of its runs is assigned to a worker. Such a task is displayed as WAITING.
@@ -340,8 +370,9 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     let Some(run) = read_record::<Run>(view, &Key::Run(id))? else {
         return Ok(None);
     };
+    let job = if run.call.is_some() { read_task(view, id.task)? } else { None };
     let origin = match run.origin {
-        RunOrigin::Scheduled => "due at",
+        RunOrigin::Scheduled | RunOrigin::Call => "due at",
         RunOrigin::Manual(_) => "requested at",
         RunOrigin::Backfill(_) => "a backfill for",
         RunOrigin::CatchUp => "a catch-up run due at",
@@ -349,6 +380,14 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     };
     let state = run.state.as_str();
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];
+    if let Some((task, status)) = &job {
+        let name = task.spec.name.as_deref().unwrap_or_default();
+        let used = run.tries.saturating_sub(run.tries_before.unwrap_or(0));
+        lines.push(format!("It calls job {name:?}, and has used {used} of {} tries.", run.tries_max(status)));
+        if status.pause.is_some() && run.state.is_pending() {
+            lines.push("Its job is paused.".to_owned());
+        }
+    }
     let reason = in_parentheses(&run.reason.to_string());
     match run.state {
         RunState::Pending(Ready) if run.is_parent() => {
@@ -379,9 +418,8 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             lines.push("It waits for its turn in the backfill. Regular runs go first.".to_owned());
         }
         RunState::Pending(Deferred) => lines.push("It waits for another run of its task.".to_owned()),
-        RunState::Pending(Successor) => {
-            lines.push("It waits for the end of an earlier task with the same name.".to_owned())
-        }
+        RunState::Pending(Backlog) => lines.push(format!("It waits in the backlog of its job{reason}.")),
+        RunState::Pending(Successor) => lines.push(format!("It waits for the end of {}.", describe_predecessor(&run))),
         RunState::Pending(Needing { .. }) => {}
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
@@ -432,7 +470,15 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             run.stale_reports
         ));
     }
+    if let Some((_, status)) = job.filter(|_| run.state == RunState::Pending(Backlog)) {
+        explain_job(view, id.task, &status, &mut lines)?;
+    }
     Ok(Some(lines))
+}
+
+/// Describes what a run in the state [`Successor`] waits for.
+pub fn describe_predecessor(run: &Run) -> &'static str {
+    if run.call.is_some() { "an earlier call with the same key" } else { "an earlier task with the same name" }
 }
 
 /// Appends a sentence to `lines` for each child run that has not finished successfully, up to `DESCRIBED_ITEMS_MAX` children.
@@ -583,6 +629,9 @@ pub fn describe_worker_requirements(run: &Run) -> String {
     let labels: Vec<String> = run.policy.placement.require.iter().map(pair).collect();
     if !labels.is_empty() {
         text.push_str(&format!(" with {}", labels.join(" ")));
+    }
+    if run.releases.is_some() {
+        text.push_str(" that has published its job");
     }
     text
 }

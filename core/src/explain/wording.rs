@@ -5,6 +5,7 @@
 
 use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::history::ledger::{MissedRange, SpoolFailure};
+use crate::jobs::calls::FailureCause;
 use crate::limits::{
     CHILDREN_MAX, DEPENDENTS_MAX, INPUTS_BYTES_MAX, LIVE_RUNS_MAX, RUNS_TO_FOLLOW_MAX, SNOOZES_MAX,
     UNFINISHED_CHILDREN_MAX, WORKER_LOSSES_MAX,
@@ -74,6 +75,20 @@ impl Display for RunReason {
     }
 }
 
+impl FailureCause {
+    /// Says what the failed calls have in common, such as `TimeoutError in charge (shop.py:42)` or `expired`.
+    pub fn title(&self) -> String {
+        if self.id == Self::OTHERS { "other causes".to_owned() } else { cause_title(&self.reason) }
+    }
+}
+
+/// Returns the text of a reason without the details that differ from call to call.
+fn cause_title(reason: &RunReason) -> String {
+    let text = reason.to_string();
+    let title = text.split(": ").next().filter(|title| !title.is_empty());
+    shortened_to(title.unwrap_or("no message"), REASON_CHARS_MAX)
+}
+
 impl Display for RequeueReason {
     fn fmt(&self, f: &mut Formatter) -> Result {
         use RequeueReason::*;
@@ -81,6 +96,7 @@ impl Display for RequeueReason {
             TryFailed { done, max, cause } => write!(f, "try {done} of {max} failed: {cause}"),
             Snoozed { delay_ms, message } => write!(f, "snoozed for {}: {message}", format_duration(*delay_ms)),
             Refused(message) => write!(f, "refused by its worker: {message}"),
+            Unfit(message) => write!(f, "waits for a worker of another version: {message}"),
             Interrupted(cause) => cause.fmt(f),
             AttemptLost(losses, cause) => write!(f, "worker lost ({losses} of {WORKER_LOSSES_MAX}): {cause}"),
             PrefetchLost(cause) => write!(f, "worker lost after it prefetched the run: {cause}"),
@@ -273,6 +289,11 @@ impl Display for Incident {
                 1 => write!(f, "missed its start at {first}: {}.", range.explanation()),
                 _ => write!(f, "missed {count} starts from {first} to {last}: {}.", range.explanation()),
             },
+            CallsFailed { run, count: 1, .. } => write!(f, "has a call that {run}"),
+            CallsFailed { run, count, .. } => {
+                write!(f, "has {count} failed calls with the same cause. The newest {run}")
+            }
+            CallsSettled(reason) => write!(f, "has no more failed calls with the cause {}.", cause_title(reason)),
             Orphaned(reason) => write!(f, "runs no more: {reason}."),
             Recovered(run) => write!(f, "has recovered: it {run}"),
             RunsAgain => write!(f, "runs again."),
@@ -303,7 +324,7 @@ impl Report {
 
     fn task_or_receiver(&self) -> String {
         match self.task {
-            Some(id) => display_name(self.name.as_deref(), self.job_title.as_deref(), id),
+            Some(id) => display_name(self.name.as_deref(), id),
             None => self.name.clone().unwrap_or_default(),
         }
     }
@@ -332,8 +353,11 @@ impl Report {
                 "cancel the runs that hang (`schedcli cancel RUN`) and give their jobs a time limit, or add workers"
                     .into()
             }
-            (Incident::Failing { run, .. }, Some(id)) if run.state.is_lost() => {
+            (Incident::Failing { run, .. } | Incident::CallsFailed { run, .. }, Some(id)) if run.state.is_lost() => {
                 format!("find out its outcome, and record it: `schedcli resolve {id}`")
+            }
+            (Incident::CallsFailed { cause, .. }, Some(id)) => {
+                format!("mend the cause, and retry these calls: `schedcli retry {} --cause {cause:08x}`", id.task)
             }
             _ => String::new(),
         }

@@ -1,9 +1,10 @@
 //! Requirements that a worker must meet to take a run.
 
 use crate::access::AllowList;
+use crate::jobs::ReleaseId;
 use crate::run::Run;
 use crate::run::queue::Isolation;
-use crate::task::Placement;
+use crate::task::{Placement, TaskStatus};
 use crate::workers::session::{Session, serves_queue};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +26,8 @@ pub struct WorkerRequirements {
     pub is_backfill: bool,
     /// How the run is kept apart from other runs. Set only if the run is suspected of having crashed its earlier workers.
     pub isolation: Option<Isolation>,
+    /// For a run of a job, the releases that know the job. Other runs go only to workers that belong to no application.
+    pub releases: Option<Vec<ReleaseId>>,
 }
 
 impl WorkerRequirements {
@@ -35,6 +38,7 @@ impl WorkerRequirements {
             worker: run.required_worker().map(str::to_owned),
             is_backfill: run.origin.is_backfill(),
             isolation: run.isolation(),
+            releases: run.releases.clone(),
             ..Self::for_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
         }
     }
@@ -49,6 +53,15 @@ impl WorkerRequirements {
             worker: None,
             is_backfill: false,
             isolation: None,
+            releases: None,
+        }
+    }
+
+    /// Returns the worker requirements of the next run of a stored task.
+    pub fn for_task(status: &TaskStatus) -> Self {
+        Self {
+            releases: status.releases(),
+            ..Self::for_new_run(&status.namespace, status.queue.as_deref(), &status.policy.run.placement)
         }
     }
 
@@ -64,6 +77,10 @@ impl WorkerRequirements {
             && serves_queue(queues, self.queue.as_deref())
             && self.placement.allows(labels, is_dedicated)
             && namespaces.allows(&self.namespace)
+            && match (&self.releases, ReleaseId::of_worker(labels)) {
+                (Some(releases), Some(own)) => releases.contains(&own),
+                (releases, own) => releases.is_none() && own.is_none(),
+            }
     }
 
     /// Whether the worker of a session may take the run.

@@ -15,13 +15,14 @@ pub use state::{LostRunOutcome, RunOutcome, RunState, WaitReason};
 
 use crate::hash::identity_hash;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, TaskId};
+use crate::jobs::{CallDetails, ReleaseId};
 use crate::limits;
 use crate::run::children::{Child, Children};
 use crate::run::rate::Rate;
 use crate::run::reason::{RunReason, StopReason};
+use crate::task::trace::TraceContext;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
-use crate::trace::TraceContext;
 use WaitReason::{Blocked, Delayed, Ready};
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +50,8 @@ pub enum RunOrigin {
         /// Whether a backfill created the first run in this chain of dependent runs.
         is_backfill: bool,
     },
+    /// An application has called the job ([`crate::jobs`]).
+    Call,
 }
 
 impl RunOrigin {
@@ -184,6 +187,7 @@ impl RunResult {
         }
         if let Verdict::Failure { reason }
         | Verdict::GiveUp { reason }
+        | Verdict::Unfit { reason }
         | Verdict::Snooze { reason, .. }
         | Verdict::Abandoned { reason, .. }
         | Verdict::Lost { reason }
@@ -246,6 +250,12 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
+    /// The arguments of a call do not fit the function in this worker's release. Another release may accept them.
+    #[strum(serialize = "failure")]
+    Unfit {
+        /// Explanation for operators.
+        reason: String,
+    },
 }
 
 /// A run's dependency on one occurrence of an upstream task. While a run waits, its `Need` entries are in the same order as the names in
@@ -266,7 +276,7 @@ pub struct Need {
 pub struct Run {
     /// Run id.
     pub id: RunId,
-    /// Generation that the task had when the run was created.
+    /// Generation that the task had when the run was created. For a call, it is the generation whose policies the call has.
     pub generation: u64,
     /// Origin of the run.
     pub origin: RunOrigin,
@@ -345,6 +355,10 @@ pub struct Run {
     /// Time at which the group's rate limit allows the next start. It is set on the group's first blocked run, and is ignored once the run
     /// is no longer blocked.
     pub rate_timer: Option<Timestamp>,
+    /// For a run of a job: the releases whose workers may take it, copied from the task.
+    pub releases: Option<Vec<ReleaseId>>,
+    /// Arguments and options, if the run is a call.
+    pub call: Option<Box<CallDetails>>,
 }
 
 impl Run {
@@ -388,12 +402,14 @@ impl Run {
             time_before_jitter: None,
             has_lost_turn: false,
             rate_timer: None,
+            releases: status.releases(),
+            call: None,
         }
     }
 
-    /// Whether the run stands for an occurrence of its task. Returns `false` only for a manual run.
+    /// Whether the run stands for an occurrence of its task. Returns `false` for a manual run and for a call.
     pub fn has_occurrence(&self) -> bool {
-        !matches!(self.origin, RunOrigin::Manual(_))
+        !matches!(self.origin, RunOrigin::Manual(_) | RunOrigin::Call)
     }
 
     /// Whether the run has children, or an attempt that may have started. Attempts that a worker refused do not count.
@@ -417,6 +433,8 @@ impl Run {
         self.policy.each_worker &= self.attempts_count == 0;
         self.queue.clone_from(&status.queue);
         self.has_left_group = false;
+        self.releases = status.releases();
+        self.apply_call_options(status);
     }
 
     /// Whether the run counts towards its group's concurrency limit.
@@ -485,7 +503,15 @@ impl Run {
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
         let is_plain = self.policy.group.is_none() && self.child.is_none();
-        self.attempts_count == 0 && is_plain && !is_at_most_once && task.bounds.expires.is_none()
+        let expires = task.bounds.expires.or(self.call_expiry());
+        self.attempts_count == 0 && is_plain && !is_at_most_once && expires.is_none()
+    }
+
+    /// Whether the run is a call that was prefetched before its job was paused or changed. Its worker must give it back unless it has
+    /// started.
+    pub fn must_be_recalled(&self, task: &TaskStatus) -> bool {
+        let is_prefetched = self.attempts.last().is_some_and(|last| last.is_prefetched && last.ended.is_none());
+        self.call.is_some() && is_prefetched && self.generation != task.generation
     }
 
     /// For a child run, returns the worker that the run is bound to. For other runs, returns the worker of the newest attempt.
@@ -494,7 +520,7 @@ impl Run {
     }
 
     /// Returns the worker of the last attempt if that attempt failed, or was lost, refused or snoozed. The next attempt prefers a different
-    /// worker. This helps, for example, if a worker with an old release of an application snoozes jobs that are meant for the new release.
+    /// worker.
     pub fn worker_to_avoid(&self) -> Option<&str> {
         let last = self.attempts.last()?;
         let bad = matches!(
@@ -537,6 +563,12 @@ impl Run {
         }
         if let Some(isolation) = self.isolation() {
             bytes.extend([8, isolation as u8]);
+        }
+        if let Some(releases) = &self.releases {
+            // Each job has partitions of its own, so that the dispatcher can let jobs take turns.
+            bytes.push(9);
+            bytes.extend(self.id.task.0.to_be_bytes());
+            bytes.extend(releases.iter().flat_map(|release| release.0.to_be_bytes()));
         }
         if self.namespace != DEFAULT_NAMESPACE {
             bytes.push(5);

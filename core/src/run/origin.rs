@@ -19,6 +19,7 @@ impl RunOrigin {
             RunOrigin::Scheduled => (false, false, false, true),
             RunOrigin::CatchUp => (false, true, false, true),
             RunOrigin::Manual(_) => (false, false, true, true),
+            RunOrigin::Call => (false, false, true, false),
             RunOrigin::After { is_backfill: false, .. } => (false, false, false, true),
             RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. } => (true, true, true, false),
         };
@@ -42,8 +43,8 @@ impl RunOrigin {
         self.rules().waits_for_resume
     }
 
-    /// Whether the run reflects the task's current condition. This is false for a run that backfills a past occurrence. Health tracking and
-    /// retention use this property.
+    /// Whether the run reflects the task's current condition. This is false for a run that backfills a past occurrence, and for a
+    /// call, whose outcome depends on its arguments. Health tracking and retention use this property.
     pub fn is_current(&self) -> bool {
         self.rules().is_current
     }

@@ -1,30 +1,33 @@
-//! Application queues and their counters. A *job* is a one-shot task in an application queue.
+//! Application queues and their counters. They hold plain tasks, and the calls of [jobs](crate::jobs).
 //!
 //! A queue is only a name that tasks and workers refer to, so nobody creates or deletes it. `apply` keeps counters for each queue, so that
-//! queues can be listed without reading their jobs. This module also decides how to isolate a job that may be killing its workers.
+//! queues can be listed without reading their runs. This module also decides how to isolate a run that may be killing its workers.
 
 use crate::hash::identity_hash;
 use crate::ids::TaskId;
-use crate::limits::{RESULT_BYTES_MAX, SUSPECT_LOSSES_MIN, WORKER_LOSSES_MAX};
+use crate::jobs::CallStage;
+use crate::limits::{SUSPECT_LOSSES_MIN, WORKER_LOSSES_MAX};
 use crate::run::WaitReason::Delayed;
 use crate::run::{Run, RunState};
 use crate::tables::Key;
 use crate::task::{ConcurrencyGroup, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
-use crate::workers::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 
-/// The label with the name of a job's function.
-pub const JOB_LABEL: &str = "job";
+/// Queue for the work of the cluster itself, such as backups. The worker that is built into each node serves this queue in addition to its
+/// other runs. Only admins can submit tasks to it.
+pub const NODE_QUEUE: &str = "sched.node";
+/// Prefix of queue names such as `@container`. Each such queue is for a kind of action that only some workers can run.
+pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
 
-/// The categories in which a queue counts its jobs and runs. The order of the variants is part of the disk format.
+/// The categories in which a queue counts its one-shot tasks and its runs. The order of the variants is part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QueueColumn {
-    /// Jobs that are not due yet, and delayed runs.
+    /// Tasks that are not due yet, and delayed runs.
     Scheduled,
     /// Runs that are due.
     Waiting,
     /// Runs that are assigned to a worker.
     Running,
-    /// Jobs that have failed or were missed. They are counted here until they are retried, dismissed or deleted.
+    /// Tasks and calls that have failed or were missed. They are counted here until they are retried, dismissed or deleted.
     Failed,
 }
 
@@ -42,14 +45,14 @@ pub fn is_application_queue(name: &str) -> bool {
 
 /// Returns a job's result in the form in which it is stored. A result that is too large is replaced with `{"$unstored": REASON}`. The job
 /// does not fail in that case, because a retry would repeat work that is already done.
-pub fn storable_result(result: Vec<u8>) -> Vec<u8> {
+pub fn storable_result(result: Vec<u8>, bytes_max: usize) -> Vec<u8> {
     match result.len() {
-        ..=RESULT_BYTES_MAX => result,
-        bytes => format!(r#"{{"$unstored":"result: has {bytes} bytes; expected at most {RESULT_BYTES_MAX}"}}"#).into(),
+        bytes if bytes <= bytes_max => result,
+        bytes => format!(r#"{{"$unstored":"result: has {bytes} bytes; expected at most {bytes_max}"}}"#).into(),
     }
 }
 
-/// How a *suspect* run, which has repeatedly lost its workers, is kept apart from other runs. All jobs on a worker die when the worker
+/// How a *suspect* run, which has repeatedly lost its workers, is kept apart from other runs. All runs on a worker die when the worker
 /// crashes, so without isolation it is unclear whether the run caused the crashes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Isolation {
@@ -87,6 +90,9 @@ impl Run {
     /// Whether the run's attempts must never overlap. If so, a worker that loses contact with the cluster must stop its attempt. A run in
     /// an application queue is exclusive only if it has a concurrency limit, a uniqueness key, or a schedule that forbids overlaps.
     pub fn is_exclusive(&self, task: &TaskStatus) -> bool {
+        if self.call.is_some() {
+            return self.has_concurrency_limit() || self.call_key().is_some();
+        }
         self.application_queue().is_none()
             || self.has_concurrency_limit()
             || task.policy.if_exists.is_some()
@@ -94,9 +100,10 @@ impl Run {
     }
 
     /// Runs that wait for a worker slot in the same application queue form a *line*. Returns the id of this run's line, which is a hash of
-    /// the queue's key.
+    /// the queue's key. Each job has a line of its own.
     pub fn queue_line(&self) -> Option<u64> {
-        Some(identity_hash(&Key::Queue(&self.namespace, self.application_queue()?).encode()))
+        let queue = Key::Queue(&self.namespace, self.application_queue()?);
+        Some(identity_hash(&if self.releases.is_some() { Key::Task(self.id.task) } else { queue }.encode()))
     }
 
     /// Runs that wait for capacity in the same group form a *line*. Returns the id of this run's line, which is a hash of the group's key.
@@ -106,7 +113,8 @@ impl Run {
 
     /// Returns the queue counter in which this run is currently counted, if any.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
-        let queue = self.application_queue()?;
+        // Calls are counted through their job, because a call in the backlog does not know its queue.
+        let queue = self.application_queue().filter(|_| self.call.is_none())?;
         let column = match self.state {
             RunState::Finished | RunState::Failed | RunState::Terminated => return None,
             RunState::Expanded | RunState::Lost { .. } => return None,
@@ -119,12 +127,20 @@ impl Run {
 }
 
 impl TaskStatus {
-    /// Returns the task's queue if the task is a job, that is, a one-shot task in an application queue.
-    pub fn job_queue(&self) -> Option<&str> {
+    /// Returns the key of a job's queue, and what the job's calls add to the queue's counters.
+    pub(crate) fn queue_counts_of_calls(&self) -> Option<(Key<'_>, QueueCounts)> {
+        let job = self.job.as_ref()?;
+        let columns: [&[CallStage]; 4] =
+            [&[CallStage::Scheduled], &CallStage::WAITING, &[CallStage::Running], &[CallStage::Failed]];
+        Some((Key::Queue(&self.namespace, self.queue.as_ref()?), columns.map(|stages| job.count(stages))))
+    }
+
+    /// Returns the task's queue if the task is a one-shot task in an application queue.
+    pub fn one_shot_queue(&self) -> Option<&str> {
         self.queue.as_deref().filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
     }
 
-    /// Returns the queue counter in which this job is counted, if any. While the job has a live run, the run is counted instead.
+    /// Returns the queue counter in which this task is counted, if any. While the task has a live run, the run is counted instead.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
         let is_cancelled = self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Cancelled);
         let column = match self.state {
@@ -134,7 +150,7 @@ impl TaskStatus {
             }
             _ => return None,
         };
-        Some((Key::Queue(&self.namespace, self.job_queue()?), column))
+        Some((Key::Queue(&self.namespace, self.one_shot_queue()?), column))
     }
 }
 
@@ -143,19 +159,9 @@ impl TaskSpec {
     pub fn is_unique(&self) -> bool {
         self.policy.get("if_exists").is_some()
     }
-
-    /// Returns the title that is shown for a job in place of a name. The title consists of the job's queue and function, as in
-    /// `shop/send_invoice`.
-    pub fn job_title(&self) -> Option<String> {
-        let queue = self.action.queue.as_deref().filter(|name| is_application_queue(name))?;
-        Some(match self.labels.get(JOB_LABEL) {
-            Some(job) => format!("{queue}/{job}"),
-            None => queue.to_owned(),
-        })
-    }
 }
 
-/// Returns a task's display name. For an unnamed task, this is its [title](TaskSpec::job_title) followed by its id.
-pub fn display_name(name: Option<&str>, job_title: Option<&str>, id: TaskId) -> String {
-    name.map_or_else(|| format!("{} {id}", job_title.unwrap_or("task")), str::to_owned)
+/// Returns a task's name, or a text such as `task 7` if it has none.
+pub fn display_name(name: Option<&str>, id: TaskId) -> String {
+    name.map_or_else(|| format!("task {id}"), str::to_owned)
 }

@@ -90,6 +90,8 @@ pub enum RequeueReason {
     PrefetchLost(Cause),
     /// The worker was lost, but the action goes on, and another worker can reattach to it.
     AwaitsReattach(Cause),
+    /// The call's arguments do not fit the release of its last worker, which sent this message. Another release may accept them.
+    Unfit(String),
 }
 
 /// The reason why an attempt ended without success.

@@ -58,8 +58,10 @@ pub enum WaitReason {
         /// Time at which the run stops waiting and fails.
         until: Timestamp,
     },
-    /// The run waits for an earlier unique task with the same name to end.
+    /// The run waits for an earlier unique task with the same name, or an earlier call with the same key, to end.
     Successor,
+    /// The run is a call that waits in the backlog of its job ([`crate::jobs`]), which may be paused.
+    Backlog,
     /// The run waits for its paused task to be resumed.
     Paused,
     /// The run waits for its worker to return. This applies only to child runs, because only they are bound to a specific worker.

@@ -112,6 +112,22 @@ pub enum Kind {
     UniqueTasks = 55,
     /// [`crate::run::queue::QueueCounts`].
     QueueCounts = 56,
+    /// [`crate::jobs::Lane`].
+    Lane = 57,
+    /// [`crate::jobs::Refresh`].
+    Refresh = 58,
+    /// [`crate::jobs::calls::FailureCause`].
+    FailureCause = 59,
+    /// [`crate::jobs::JobMinute`].
+    JobMinute = 60,
+    /// The [`crate::task::PolicySpec`] that an application's code gives a job.
+    Published = 61,
+    /// Run numbers of the calls that share a key.
+    CallKey = 62,
+    /// Total size of the calls that count against a namespace's quota.
+    BacklogBytes = 63,
+    /// The arguments or the result of a call.
+    Payload = 64,
 }
 
 /// Decoding error.
@@ -158,7 +174,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still read their journals after the nodes'
 /// format changes.
 const JOURNAL_VERSION: u8 = 3;

@@ -14,6 +14,7 @@ pub use part::{KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEnt
 use super::{AuditLogPart, Pair, Table, View};
 use crate::error::StorageFault;
 use crate::ids::{RequestKey, RunId, SessionId, TaskId};
+use crate::jobs::CallStage;
 use crate::run::RunOutcome;
 use crate::tables::codec::Kind;
 use crate::time::Timestamp;
@@ -178,8 +179,8 @@ define_keys! {
     Expiry(at: Timestamp, task: TaskId) in Ended = 4;
     /// An ended task that is exempt from automatic deletion because it has a name, indexed by end time.
     NamedEndedTask(ended: Timestamp, task: TaskId) in Ended = 5;
-    /// A failed job, by namespace, queue and end time.
-    FailedJob(namespace: &'a str, queue: &'a str, ended: Timestamp, task: TaskId) in Ended = 6;
+    /// A failed one-shot task, by namespace, queue and end time.
+    FailedInQueue(namespace: &'a str, queue: &'a str, ended: Timestamp, task: TaskId) in Ended = 6;
 
     /// A ledger line.
     Ledger(task: TaskId, line: u64) in Ledger => LedgerLine;
@@ -281,6 +282,33 @@ define_keys! {
     Problem(kind: u8, namespace: &'a str, subject: &'a str) in Notices = 2 => Problem;
     /// A channel, by name.
     Channel(name: &'a str) in Notices = 3 => Channel;
+
+    /// A job, by namespace and queue. Dequeued jobs are listed until they are deleted.
+    Job(namespace: &'a str, queue: &'a str, task: TaskId) in Jobs = 1;
+    /// The policies that a job has in the code of its application.
+    Published(task: TaskId) in Jobs = 2 => Published;
+    /// A job for which the leader must propose `Sweep`.
+    Sweeping(task: TaskId) in Jobs = 3 => Refresh;
+    /// The counters of a lane in a job's backlog.
+    Lane(task: TaskId, lane: u64) in Jobs = 4 => Lane;
+    /// A group of a job's failed calls.
+    FailureCause(task: TaskId, id: u32) in Jobs = 5 => FailureCause;
+    /// A job's totals for one minute of the day.
+    JobMinute(task: TaskId, slot: u32) in Jobs = 6 => JobMinute;
+    /// Total size of the calls that count against a namespace's quota.
+    BacklogBytes(namespace: &'a str) in Jobs = 7 => BacklogBytes;
+    /// The unfinished calls of a job that have this key, or else the last call that has used the key.
+    CallKey(task: TaskId, key: &'a str) in Jobs = 8 => CallKey;
+
+    /// A call, by job, stage and [position](crate::jobs::CallPosition).
+    JobCall(task: TaskId, stage: CallStage, ended: Timestamp, number: u64) in Calls = 1;
+    /// A call in a lane of its job's backlog, by due time.
+    Backlog(task: TaskId, lane: u64, due: Timestamp, number: u64) in Calls = 2;
+
+    /// The arguments of a call, if they are too large for the run's record.
+    Arguments(run: RunId) in Payloads = 1 => Payload;
+    /// The result of a call, if it is too large for the run's record.
+    LargeResult(run: RunId) in Payloads = 2 => Payload;
 }
 
 /// Returns the bytes of a single part.

@@ -54,7 +54,7 @@ pub enum Table {
     /// Several indexes of unfinished runs: assigned and running runs by session, lost runs, and all unfinished runs by due time.
     Running,
     /// Several indexes of ended work. Ended runs are indexed by outcome and due time, and also by task. Ended tasks are indexed by end
-    /// time. The table also holds an index of failed jobs, and an index of tasks by their next expiry time.
+    /// time. The table also holds an index of failed tasks, and an index of tasks by their next expiry time.
     Ended,
     /// Ledger lines, by task.
     Ledger,
@@ -85,6 +85,12 @@ pub enum Table {
     Notices,
     /// Earlier definitions of tasks, by task and number.
     Revisions,
+    /// Small records of jobs: lanes, causes of failures, totals per minute, and keys of calls.
+    Jobs,
+    /// Indexes of calls: by stage, and in the order of the backlog.
+    Calls,
+    /// Large arguments and results of calls.
+    Payloads,
 }
 
 impl Table {

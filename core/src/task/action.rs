@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct EncodedAction {
     /// Queue whose workers execute the action. If this is `None`, the action runs on a stand-alone worker or on a node's built-in worker.
     /// Some kinds of action are not supported by all stand-alone and built-in workers. Each such kind has its own queue
-    /// ([`ACTION_KIND_QUEUE_PREFIX`](crate::workers::session::ACTION_KIND_QUEUE_PREFIX)).
+    /// ([`ACTION_KIND_QUEUE_PREFIX`](crate::run::queue::ACTION_KIND_QUEUE_PREFIX)).
     pub queue: Option<String>,
     /// Default delivery guarantee. It applies if the task specifies no guarantee and allows only one try.
     pub delivery: DeliveryGuarantee,
@@ -17,6 +17,8 @@ pub struct EncodedAction {
     /// The action, encoded by `sched-proto`. Equal actions have equal bytes.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
+    /// Whether the task is a [job](crate::jobs) of an application.
+    pub is_job: bool,
 }
 
 /// Where an action runs. This determines whether the action keeps running after its worker has stopped.

@@ -12,6 +12,7 @@ mod placement;
 mod policy;
 mod recent;
 mod status;
+pub mod trace;
 pub mod validate;
 mod value;
 
@@ -26,10 +27,11 @@ pub use status::{CurrentRun, Pause, RetentionCursor};
 
 use crate::hash::splitmix64_finalize;
 use crate::ids::{RunId, TaskId};
+use crate::jobs::JobStatus;
 use crate::run::reason::NoRunReason;
 use crate::schedule::{Bounds, RequiredOutcome, Schedule};
+use crate::task::trace::TraceContext;
 use crate::time::Timestamp;
-use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -436,4 +438,6 @@ pub struct TaskStatus {
     /// Whether any run has ever depended on this task through the policy `needs`. If not, there is no need to look this task up in the
     /// index of `needs` dependencies.
     pub is_needed: bool,
+    /// Releases and calls, if the task is a job.
+    pub job: Option<Box<JobStatus>>,
 }

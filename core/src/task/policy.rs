@@ -319,6 +319,14 @@ impl PolicySpec {
         self.0.extend(other.0.clone());
     }
 
+    /// Returns the policies whose values differ from those in `base`. For a job, these are the values that an operator has set.
+    #[must_use]
+    pub fn overrides_of(&self, base: &Self) -> Self {
+        let mut own = self.0.clone();
+        own.retain(|name, value| base.0.get(name) != Some(value));
+        Self(own)
+    }
+
     /// Removes a policy, so that its default applies.
     pub fn unset(&mut self, name: &str) {
         self.0.remove(name);
@@ -391,6 +399,10 @@ impl TaskSpec {
             ["parallel", "stop_after"].into_iter().find(|name| asks_for(name) && !policy.run.each_worker)
         {
             return Err(invalid(name, "needs `policy.each_worker`"));
+        }
+        if let Some(name) = self.name.clone().filter(|_| self.action.is_job && policy.run.rate.is_some()) {
+            // A job has its rate to itself unless it names a group.
+            policy.run.group.get_or_insert(ConcurrencyGroup { name, limit: ConcurrencyGroup::UNLIMITED });
         }
         match (&policy.run.group, policy.run.rate) {
             (None, Some(_)) => return Err(invalid("rate", "needs `policy.group`, whose tasks share it")),

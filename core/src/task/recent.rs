@@ -125,12 +125,12 @@ fn moving_average(before: u64, value: u64) -> u64 {
 
 impl TaskStatus {
     /// Returns the time since which the task has been failing. A task is failing if its runs fail, or if its only occurrence was missed.
-    /// Returns `None` for a dequeued task.
+    /// A job is also failing while it has failed calls. Returns `None` for a dequeued task.
     pub fn failing_since(&self) -> Option<Timestamp> {
         let is_missed =
             self.state == TaskState::Failed && self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Missed);
         let since = self.recent.failing_since.or(self.ended_at.filter(|_| is_missed));
-        since.filter(|_| self.state != TaskState::Terminated)
+        since.or_else(|| self.job.as_ref()?.failing_since()).filter(|_| self.state != TaskState::Terminated)
     }
 }
 

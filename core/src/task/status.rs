@@ -1,6 +1,7 @@
 //! A task's status: its initial value, and queries about its runs.
 
 use super::{ExecutionLocation, NextRun, OverlapPolicy, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::jobs::CallStage;
 use crate::run::{Run, RunOrigin, RunOutcome, RunState};
 use crate::time::Timestamp;
 use crate::workers::lease;
@@ -69,6 +70,7 @@ impl TaskStatus {
             is_named: spec.name.is_some(),
             has_params: !spec.params.is_empty(),
             queue: spec.action.queue.clone(),
+            job: spec.action.is_job.then(Box::default),
             ..Self::default()
         }
     }
@@ -127,9 +129,11 @@ impl TaskStatus {
     }
 
     /// Returns the time at which an ended task expires. At that time its LOST runs fail, and the task is deleted unless it is kept to
-    /// reserve its name. A task that was dequeued during a run does not expire before the run ends.
+    /// reserve its name. A task that was dequeued during a run does not expire before the run ends, nor a job before its last
+    /// call is deleted.
     pub fn expires_at(&self) -> Option<Timestamp> {
-        if self.is_kept_for_name() && self.lost.is_empty() {
+        let has_calls = self.job.as_ref().is_some_and(|job| job.count(&CallStage::ALL) > 0);
+        if has_calls || self.is_kept_for_name() && self.lost.is_empty() {
             return None;
         }
         let ended_at = self.ended_at.filter(|_| self.state.is_ended() && !self.is_busy())?;
@@ -141,7 +145,11 @@ impl TaskStatus {
         let of_runs = self.oldest.iter().zip([true, false]).filter_map(|(oldest, finished)| {
             Some((*oldest)?.ended_at.plus_millis(self.policy.retention.age_ms_max(finished)))
         });
-        of_runs.chain(self.expires_at()).min()
+        let of_calls =
+            self.job.iter().flat_map(|job| job.oldest).zip(CallStage::ENDED).filter_map(|(oldest, stage)| {
+                Some(oldest?.plus_millis(self.policy.retention.age_ms_max(stage != CallStage::Failed)))
+            });
+        of_runs.chain(of_calls).chain(self.expires_at()).min()
     }
 
     /// Whether the next run of a backfill or catch-up may start. If the overlap policy is `allow`, that run waits only for other backfill

@@ -42,6 +42,15 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
             ));
         }
     }
+    let can_be_job = spec.name.is_some()
+        && spec.action.queue.as_deref().is_some_and(crate::run::queue::is_application_queue)
+        && (spec.schedule.is_periodic() || spec.schedule == Schedule::Manual);
+    if spec.action.is_job && !can_be_job {
+        return Err(Rejection::invalid(
+            "action.job",
+            "needs a name, a queue of an application, and a recurring or manual schedule",
+        ));
+    }
     validate_count("labels", spec.labels.len(), limits::LABELS_MAX)?;
     for (label, value) in &spec.labels {
         validate_name("labels", label)?;

@@ -6,6 +6,7 @@
 
 use crate::access::{AllowList, Principal};
 use crate::ids::{AttemptToken, NodeId, RunId};
+use crate::run::queue::NODE_QUEUE;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,11 +87,6 @@ impl Session {
     }
 }
 
-/// Queue for the work of the cluster itself, such as backups. The worker that is built into each node serves this queue in addition to its
-/// other runs. Only admins can submit tasks to it.
-pub const NODE_QUEUE: &str = "sched.node";
-/// Prefix of queue names such as `@container`. Each such queue is for a kind of action that only some workers can run.
-pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
 /// Special queue name that stands for runs without a queue. A worker adds it to its list of queues if it wants to take those runs too.
 pub const ANY_QUEUE: &str = "@any";
 

@@ -8,6 +8,7 @@ use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
+use sched_core::jobs::{CallFilter, NewCall, SweepAction};
 use sched_core::run::LostRunOutcome;
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, TaskSpec};
@@ -42,6 +43,12 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         Call::Retry => Command::Retry { run },
         Call::Cancel => Command::Cancel { run },
         Call::CancelAll => Command::CancelAll { task, only_backfills: false },
+        Call::Enqueue => {
+            let calls = vec![NewCall { job: name, ..NewCall::default() }];
+            Command::Enqueue { namespace, calls, new_jobs: Vec::new(), default_quota: u64::MAX }
+        }
+        Call::ChangeCalls => Command::ChangeCalls { task, action: SweepAction::Cancel, filter: CallFilter::default() },
+        Call::ApplyApp => Command::Publish { task, add: None, remove: Vec::new(), policy: None, retires: false },
         Call::Resolve => Command::Resolve { run, resolution: LostRunOutcome::Failed },
         Call::SetCalendar => {
             Command::SetCalendar { namespace, name, calendar: Box::new(CalendarSpec::default()), generation: None }
@@ -114,7 +121,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         // A change of members is not a command, and a logout revokes the caller's token.
         Call::ChangeMembers | Call::Logout => return None,
         // They propose the commands of other calls.
-        Call::Apply | Call::ApplyApp | Call::ChangeRuns | Call::Poll => return None,
+        Call::Apply | Call::ChangeRuns | Call::Poll => return None,
         Call::GetTask
         | Call::ListTasks
         | Call::GetRun

@@ -166,6 +166,7 @@ pub(super) fn commands() -> Vec<Command> {
     .into_iter()
     .chain(changes().into_iter().map(|change| Command::Access(Box::new(change))))
     .chain([Command::CancelAll { task: TaskRef::Id(TaskId(1)), only_backfills: true }])
+    .chain(jobs::commands())
     .collect()
 }
 

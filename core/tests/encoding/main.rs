@@ -10,6 +10,7 @@ use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus}
 use sched_core::run::reason::{Cause, NoRunReason, RequeueReason, RunReason, StopReason};
 use sched_core::schedule::Interval;
 mod commands;
+mod jobs;
 
 use commands::commands;
 use sched_core::access::{
@@ -36,11 +37,11 @@ use sched_core::run::{
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
 use sched_core::tables::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::tables::{AuditLogPosition, BacklogPeriod, ClockReset, GroupCapacity, SchedulerMetadata};
+use sched_core::task::trace::TraceContext;
 use sched_core::task::{
     DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyTarget, OccurrenceOutcome, OutcomeHistory,
     Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
-use sched_core::trace::TraceContext;
 use sched_core::workers::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
 use sched_core::{
     AttemptToken, Command, CommandWithOrigin, Entry, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp,
@@ -84,6 +85,7 @@ fn spec() -> TaskSpec {
         delivery: DeliveryGuarantee::AtMostOnce,
         site: ExecutionLocation::Machine,
         bytes: vec![1, 2],
+        is_job: true,
     };
     let schedule = Schedule::Cron { expr: "0 3 * * *".into(), zone: "Europe/Zurich".into(), dst: DstPolicy::Skip };
     TaskSpec {
@@ -170,6 +172,7 @@ fn status() -> TaskStatus {
         caught_up_at: Some(t(7)),
         queue: Some("images".into()),
         is_needed: true,
+        job: Some(Box::new(jobs::status())),
     }
 }
 
@@ -251,6 +254,8 @@ fn run() -> Run {
             is_stopped: true,
         }),
         needs: vec![Need { task: TaskId(3), at: Some(t(900)), met_by: Some(4) }],
+        releases: Some(vec![jobs::RELEASE]),
+        call: Some(Box::new(jobs::call())),
     }
 }
 
@@ -296,7 +301,6 @@ const AUDIT: AuditLogPosition = AuditLogPosition { first: 1, next: 3, hash: [9; 
 fn problem() -> Problem {
     let report = Report {
         name: Some("n".into()),
-        job_title: Some("q/j".into()),
         queue: Some("q".into()),
         queue_failures: 2,
         is_rerouted: true,
@@ -353,6 +357,7 @@ fn rules() -> NamespaceRules {
         images: AllowList::from_names(["ghcr.io/acme/"]),
         running_max: Some(8),
         notify: vec!["ops".into()],
+        backlog_bytes_max: Some(9),
     }
 }
 

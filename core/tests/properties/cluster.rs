@@ -440,6 +440,7 @@ impl Records {
 
 fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
     let origin = match run.origin {
+        RunOrigin::Call => unreachable!("these scripts define no jobs"),
         RunOrigin::Manual(_) => Origin::Hand,
         RunOrigin::Backfill(_) => Origin::Backfill,
         RunOrigin::Scheduled | RunOrigin::CatchUp | RunOrigin::After { .. } => Origin::Schedule,

@@ -539,9 +539,8 @@ fn dump_tables_except_meta(tables: &MemTables) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
     Table::ALL.iter().filter(|table| **table != Table::Meta).map(|table| tables.dump(*table)).collect()
 }
 
-#[test]
-fn random_commands_keep_every_invariant() {
-    let seeds: Vec<u64> = match std::env::var("SEED") {
+fn seeds() -> Vec<u64> {
+    match std::env::var("SEED") {
         Ok(seed) => vec![seed.parse().expect("SEED is a number")],
         Err(_) => {
             let fresh = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
@@ -549,7 +548,12 @@ fn random_commands_keep_every_invariant() {
             let most = if std::env::var_os("PROVE").is_some() { 20 } else { 4 };
             (1..=most).chain(fresh..fresh + most / 2).collect()
         }
-    };
+    }
+}
+
+#[test]
+fn random_commands_keep_every_invariant() {
+    let seeds = seeds();
     let (mut revoked, mut children, mut regrouped) = (0, 0, 0);
     for seed in &seeds {
         println!("seed {seed}");

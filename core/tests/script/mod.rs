@@ -3,6 +3,7 @@
 //! A script runs `apply_entry` on tables in memory and checks all invariants after every line.
 
 mod access;
+mod jobs;
 mod needs;
 mod problems;
 mod recent;
@@ -101,6 +102,7 @@ impl ScriptRunner {
                 "old-leader" => stale_term = true,
                 "show" => self.show(&mut out),
                 "queues" => self.show_queues(&mut out),
+                "sweeps" => self.show_sweeps(&mut out, line.plain[0]),
                 "ready" => self.show_ready_list(&mut out),
                 "inputs" => self.show_inputs(&mut out, line.plain[0]),
                 "settings" => self.show_settings(&mut out),
@@ -188,7 +190,10 @@ impl ScriptRunner {
                 Ok(reply) => format!("ok {}", show_reply(reply)),
                 Err(reject) => format!("refused: {reject}"),
             };
-            let effects: Vec<String> = outcome.effects.iter().filter_map(show_effect).collect();
+            let mut effects: Vec<String> = outcome.effects.iter().filter_map(show_effect).collect();
+            if effects.len() > 1000 {
+                effects.dedup();
+            }
             let _ = writeln!(out, "{reply} [{}]", effects.join(", "));
         }
         self.outcomes = outcomes;
@@ -388,7 +393,7 @@ impl ScriptRunner {
                 journal: line.number("journal").map_or_else(|| default_journal_id(word(0)), u128::from),
                 node: None,
                 slots: 4,
-                labels: labels(line, "labels"),
+                labels: jobs::worker_labels(line),
                 held: line.plain[1..]
                     .iter()
                     .map(|held| held.split_once('@').expect("RUN@TOKEN"))
@@ -454,7 +459,7 @@ impl ScriptRunner {
                     requests_until: line.timestamp("requests").unwrap_or(Timestamp::EPOCH),
                 }
             }
-            other => panic!("unknown verb {other}"),
+            other => jobs::parse_command(line, self.now).unwrap_or_else(|| panic!("unknown verb {other}")),
         }
     }
 
@@ -466,6 +471,7 @@ impl ScriptRunner {
             "cut-off" => {
                 Verdict::Abandoned { reason: "killed: the worker lost contact with the leader".into(), stopping: false }
             }
+            "unfit" => Verdict::Unfit { reason: "unknown argument".into() },
             "give-up" => Verdict::GiveUp { reason: "no such order".into() },
             "vanished" => Verdict::Unknown { reason: "it is not there".into() },
             "unknown" => Verdict::Lost { reason: "its worker was restarted while it ran".into() },
@@ -561,6 +567,14 @@ impl ScriptRunner {
             meta.skipped,
             meta.stale_reports,
         );
+    }
+
+    fn show_sweeps(&self, out: &mut String, id: &str) {
+        let status: TaskStatus = self.read(&Key::Status(TaskId(id.parse().expect("task id")))).expect("task");
+        for sweep in status.job.expect("a job").sweeps {
+            let _ =
+                writeln!(out, "  sweep {} changed={} complete={}", sweep.number, sweep.changed, sweep.next.is_none());
+        }
     }
 
     fn show_queues(&self, out: &mut String) {

@@ -1,7 +1,7 @@
 //! Formats the output of a script.
 
 use sched_core::run::RunState;
-use sched_core::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use sched_core::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use sched_core::task::NextRun;
 use sched_core::{LeaderHint, Reply, RunId};
 
@@ -19,6 +19,7 @@ pub(super) fn show_state(state: RunState) -> String {
         RunState::Pending(Ready) => format!("{word} ready"),
         RunState::Pending(Deferred) => format!("{word} deferred"),
         RunState::Pending(Successor) => format!("{word} successor"),
+        RunState::Pending(Backlog) => format!("{word} backlog"),
         RunState::Pending(Paused) => format!("{word} paused"),
         RunState::Pending(Blocked) => format!("{word} blocked"),
         RunState::Pending(Absent { until }) => format!("{word} absent until={}", until.as_millis()),
@@ -57,6 +58,7 @@ pub(super) fn show_reply(reply: &Reply) -> String {
             let tokens: Vec<String> = tokens.iter().map(|t| t.map_or("-".into(), |t| t.to_string())).collect();
             format!("assigned {}", tokens.join(" "))
         }
+        Reply::Runs(runs) if runs.len() > 1000 => format!("runs {}..{}", runs[0], runs[runs.len() - 1]),
         Reply::Runs(runs) => {
             let runs: Vec<String> = runs.iter().map(RunId::to_string).collect();
             format!("runs [{}]", runs.join(", "))
@@ -68,6 +70,7 @@ pub(super) fn show_reply(reply: &Reply) -> String {
                 _ => format!("{runs} left out {left_out}"),
             }
         }
+        Reply::Sweep(sweep) => format!("sweep changed={} skipped={} of {}", sweep.changed, sweep.skipped, sweep.total),
         Reply::AccessToken { id } => format!("token {id}"),
         Reply::Calendar { generation } => format!("calendar at {generation}"),
         Reply::Completed { current } => format!("completed current={current}"),
@@ -89,6 +92,8 @@ pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
         LeaderHint::Heartbeat { run, ended: true } => format!("heartbeat of {run} ends"),
         LeaderHint::OccurrencesMissed { task, line } => format!("missed {task} line {line}"),
         LeaderHint::WakeNotifier => "notify".into(),
+        LeaderHint::WakeSweeper => "sweep".into(),
+        LeaderHint::Recall { run, token, session } => format!("recall {run} {token} on {session}"),
         LeaderHint::WakeDrain => "drain".into(),
         LeaderHint::StartAttempt { run, token, session, .. } => format!("start {run} {token} on {session}"),
         LeaderHint::Kill { run, token, session } => format!("kill {run} {token} on {session}"),

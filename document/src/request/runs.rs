@@ -34,6 +34,31 @@ pub struct ListRuns {
     /// Only the per-worker child runs of this run: 42:3
     #[arg(long, value_name = "RUN")]
     parent: Option<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    calls: CallFilter,
+}
+
+/// Filter for the calls of a job.
+#[derive(Args, Deserialize, JsonSchema, Clone, Default, Debug)]
+pub struct CallFilter {
+    /// Only the job's calls with this key
+    #[arg(long, value_name = "K")]
+    key: Option<String>,
+    /// Only the job's calls whose last error contains this text
+    #[arg(long, value_name = "TEXT")]
+    error: Option<String>,
+    /// Only the job's failed calls with this cause, by its id
+    #[arg(long, value_name = "ID")]
+    cause: Option<String>,
+}
+
+impl CallFilter {
+    /// Builds the protobuf filter, or returns `None` if no condition is set.
+    pub fn to_message(&self) -> Option<v1::CallFilter> {
+        let Self { key, error, cause } = self.clone();
+        Some(v1::CallFilter { key, error, cause }).filter(|filter| *filter != v1::CallFilter::default())
+    }
 }
 
 /// A run's state. The aliases are synonyms that users are likely to type.
@@ -70,6 +95,7 @@ impl ListRuns {
             until_unix_ms: InstantOrAge::optional_unix_ms(&self.until, "until", scope)?,
             labels: Label::to_map(&self.label),
             queue: self.queue.clone(),
+            calls: self.calls.to_message(),
             ..Default::default()
         })
     }

@@ -28,6 +28,9 @@ pub struct ListTasks {
     /// Only tasks whose newest run failed, or whose outcome is unknown
     #[arg(long)]
     failing: bool,
+    /// Only jobs of applications
+    #[arg(long)]
+    jobs: bool,
     /// Only paused tasks
     #[arg(skip)]
     paused: bool,
@@ -56,6 +59,7 @@ impl ListTasks {
             name: self.name.clone().unwrap_or_default(),
             labels: Label::to_map(&self.label),
             failing: self.failing,
+            jobs: self.jobs,
             paused: self.paused,
             due_before_unix_ms: Time::optional_unix_ms(&self.due_before, "due_before", scope)?,
             ..Default::default()

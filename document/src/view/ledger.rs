@@ -46,7 +46,7 @@ pub fn list_occurrences_newest_first(
     outcomes: &v1::ListOutcomesReply,
     before_unix_ms: Option<i64>,
 ) -> Vec<OccurrenceView> {
-    let mut list: Vec<_> = runs.into_iter().map(occurrence_from_run).collect();
+    let mut list: Vec<_> = runs.into_iter().filter(|run| run.call.is_none()).map(occurrence_from_run).collect();
     list.extend(lines.into_iter().map(occurrence_from_ledger_line));
     list.retain(|view| before_unix_ms.is_none_or(|before| view.scheduled_at < Instant::from(before)));
     list.sort_by_key(|view| view.scheduled_at);

@@ -9,7 +9,7 @@ use sched_core::call::Call;
 use sched_core::command::{Command, CommandWithOrigin, Reply, StoredReply};
 use sched_core::ids::RequestKey;
 use sched_core::tables::{Key, View, read_record};
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_core::{Rejection, hash};
 use sched_proto::convert::from_wire;
 use sched_proto::rpc::Rpc;

@@ -11,15 +11,18 @@ use crate::status::ApiError;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
+use sched_core::jobs::calls::{ALL_POSITIONS, Order, calls_with_key, scan_calls};
+use sched_core::jobs::{CallFilter, CallPosition, CallStage};
 use sched_core::run::{Run, RunOutcome};
-use sched_core::tables::{Key, Table, View, keys};
+use sched_core::tables::{Key, Table, View, decode_trailing_number, keys};
+use sched_core::task::TaskStatus;
 use sched_core::text::hex;
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{CURSOR_BYTES_MAX, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX};
 use sched_proto::v1::{self, ListRunsReply, ListRunsRequest, RunState, ShowSpoolReply, ShowSpoolRequest};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -138,6 +141,8 @@ struct RunFilter {
     queue: Option<String>,
     /// Lists the children of this run.
     parent: Option<RunId>,
+    /// If set, only calls are listed.
+    calls: Option<CallFilter>,
 }
 
 impl RunFilter {
@@ -150,10 +155,16 @@ impl RunFilter {
     fn matches(&self, run: &Run) -> bool {
         (run.child.is_none() || self.includes_children())
             && (self.worker.is_empty() || run.worker() == Some(self.worker.as_str()))
-            && (self.states.is_empty() || self.states.contains(&to_wire::run_state(run.state)))
-            && (self.queue.is_none() || self.queue == run.queue)
+            && self.allows_any(&[to_wire::run_state(run.state)])
+            && self.calls.as_ref().is_none_or(|calls| calls.matches(run))
+            // The queue of a call may be its job's, so `list_runs` compares it after the conversion.
+            && (self.queue.is_none() || self.queue == run.queue || run.call.is_some())
             && !self.is_before_range(run.scheduled_at)
             && self.until.is_none_or(|until| run.scheduled_at < until)
+    }
+
+    fn allows_any(&self, states: &[RunState]) -> bool {
+        self.states.is_empty() || self.states.iter().any(|state| states.contains(state))
     }
 
     /// Whether `due` is before the start of the filter's time range.
@@ -243,13 +254,15 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
         }
     }
     let task = optional_task(call.task)?;
+    let calls = call.calls.filter(|calls| *calls != v1::CallFilter::default());
     let filter = RunFilter {
         states,
+        calls: calls.map(|calls| from_wire::call_filter(Some(calls), CallStage::ALL.into())).transpose()?,
         since: parse_optional_instant("since", call.since_unix_ms)?,
         until: parse_optional_instant("until", call.until_unix_ms)?,
         tasks: Filter::new(call.namespace, call.labels, "")?,
         worker: call.worker,
-        queue: call.queue,
+        queue: call.queue.clone(),
         parent: call.parent.map(|parent| from_wire::run_id(Some(parent))).transpose()?,
     };
     if call.cursor.len() > CURSOR_BYTES_MAX {
@@ -273,17 +286,26 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
             .can_access_task(&sessions, &run.namespace, run.id.task)
             .or_stop()
             .then(|| redact::redact_run(&access, &run.namespace, shown))
+            .filter(|shown| call.queue.is_none() || call.queue == shown.queue)
     };
     if let Some(parent) = parent {
         let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
         return Ok(offload(move || list_children(&view, &parent, &filter, first, limit, shown).or_stop()).await?);
     }
-    match task {
-        Some(id) => {
+    let job = task.and_then(|id| state::read_task_status(&view, id).or_stop()).filter(|status| status.job.is_some());
+    match (task, job) {
+        (Some(id), Some(job)) if filter.calls.is_some() || !filter.states.is_empty() => {
+            let from = parse_job_cursor(&call.cursor).ok_or_else(bad_cursor)?;
+            Ok(offload(move || list_job_runs(&view, (id, &job), &filter, from, limit, shown).or_stop()).await?)
+        }
+        _ if filter.calls.is_some() => {
+            Err(status::invalid_field("task", "expected a job, because the filter is for calls").into())
+        }
+        (Some(id), _) => {
             let below = parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX);
             Ok(offload(move || list_task_runs(&view, id, &filter, below, limit, shown).or_stop()).await?)
         }
-        None => {
+        (None, _) => {
             let mut below = decode_cursor(&call.cursor)?;
             if below.is_empty()
                 && let Some(until) = filter.until
@@ -367,6 +389,105 @@ fn list_task_runs(
     Ok(ListRunsReply { runs: page.items, cursor })
 }
 
+/// The sections of a job's list, as the stages of their calls and the states that those calls can have. One section is read after the
+/// other, so that millions of waiting or cancelled calls do not bury the others. Section 0 has the [`leading_runs`].
+const JOB_SECTIONS: [(&[CallStage], &[RunState]); 6] = [
+    (&[], &[]),
+    (&[CallStage::Running], &[RunState::Assigned, RunState::Running]),
+    (&[CallStage::Failed], &[RunState::Failed, RunState::Lost]),
+    (&[CallStage::Scheduled, CallStage::Backlog, CallStage::Admitted], &[RunState::Pending]),
+    (&[CallStage::Finished], &[RunState::Finished]),
+    (&[CallStage::Discarded], &[RunState::Failed, RunState::Lost, RunState::Terminated]),
+];
+
+/// Returns the section in which a job's list continues, and the last position that was read there.
+fn parse_job_cursor(cursor: &str) -> Option<(usize, CallPosition)> {
+    match Vec::from_iter(cursor.split('.'))[..] {
+        [""] => Some((0, ALL_POSITIONS.end)),
+        [section, ms, number] => {
+            Some((section.parse().ok()?, (Timestamp::from_millis(ms.parse().ok()?), number.parse().ok()?)))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the numbers of the runs that a job lists first. With a filter for calls, these are the current calls with its key. Otherwise
+/// they are the job's scheduled and manual runs, among them the newest `limit` ended ones whose numbers are less than `below`.
+fn leading_runs(
+    view: &impl View,
+    (task, status): (TaskId, &TaskStatus),
+    filter: &RunFilter,
+    below: u64,
+    limit: usize,
+) -> Result<BTreeSet<u64>, StorageFault> {
+    if let Some(calls) = &filter.calls {
+        let runs = calls.key.as_ref().map(|key| calls_with_key(view, task, key)).transpose()?;
+        return Ok(runs.iter().flatten().map(|run| run.id.number).collect());
+    }
+    let mut numbers = BTreeSet::from_iter(status.live.iter().chain(&status.deferred).chain(&status.lost).copied());
+    for (outcome, states) in [
+        (RunOutcome::Finished, &[RunState::Finished][..]),
+        (RunOutcome::Failed, &[RunState::Failed, RunState::Terminated]),
+    ] {
+        if filter.allows_any(states) {
+            let [from, to] = [0, below].map(|number| Key::EndedOfTask(task, outcome, number).encode());
+            numbers.extend(
+                view.scan_back(Table::Ended, &from, &to, limit)?
+                    .iter()
+                    .filter_map(|(key, _)| decode_trailing_number(key)),
+            );
+        }
+    }
+    Ok(numbers)
+}
+
+/// Lists the runs of a job by [`JOB_SECTIONS`], and newest first within each section.
+fn list_job_runs(
+    view: &impl View,
+    job @ (task, _): (TaskId, &TaskStatus),
+    filter: &RunFilter,
+    (mut section, mut below): (usize, CallPosition),
+    limit: usize,
+    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
+) -> Result<ListRunsReply, StorageFault> {
+    let Some(of_task) = task_info(view, task, &filter.tasks)? else { return Ok(ListRunsReply::default()) };
+    let (calls, mut page) = (filter.calls.clone().unwrap_or_default(), Page::new(limit));
+    while let Some((stages, states)) = JOB_SECTIONS.get(section) {
+        let leading = leading_runs(view, job, filter, below.1, limit + 1)?;
+        let found = match stages.first() {
+            None => leading.range(..below.1).rev().take(limit + 1).map(|number| (Timestamp::MIN, *number)).collect(),
+            // Skip the sections that cannot have a match. All unfinished calls with a key are among the leading runs.
+            Some(stage)
+                if !filter.allows_any(states)
+                    || calls.cause.is_some() && *stage != CallStage::Failed
+                    || calls.error.is_some() && *stage == CallStage::Finished
+                    || calls.key.is_some() && !stage.is_ended() =>
+            {
+                Vec::new()
+            }
+            _ => scan_calls(view, task, stages, ALL_POSITIONS.start..below, Order::NewestFirst, limit + 1)?,
+        };
+        for position in &found {
+            if page.is_full() {
+                let cursor = format!("{section}.{}.{}", below.0.as_millis(), below.1);
+                return Ok(ListRunsReply { runs: page.items, cursor });
+            }
+            below = *position;
+            page.read += 1;
+            if (section == 0 || !leading.contains(&below.1))
+                && let Some(run) = state::read_run(view, RunId::new(task, below.1))?.filter(|run| filter.matches(run))
+                && let Some(shown) = shown(&run, &of_task)
+            {
+                page.push(shown);
+            }
+        }
+        if found.len() <= limit {
+            (section, below) = (section + 1, ALL_POSITIONS.end);
+        }
+    }
+    Ok(ListRunsReply { runs: page.items, cursor: String::new() })
+}
+
 /// Lists runs across all tasks, latest due time first. Only runs with a list position less than `below` are included. `shown` returns
 /// `None` for runs that the caller may not see.
 fn list_all_runs(
@@ -407,9 +528,7 @@ fn list_all_runs(
 fn task_info(view: &impl View, id: TaskId, filter: &Filter) -> Result<Option<RunTaskInfo>, StorageFault> {
     Ok(match state::task(view, id)? {
         Some(task) if !filter.matches(&task) => None,
-        Some(task) => {
-            Some(RunTaskInfo::from(&task.spec).with_usual_duration(state::read_task_status(view, id)?.as_ref()))
-        }
+        Some(task) => state::read_task_status(view, id)?.map(|status| RunTaskInfo::new(&task, &status)),
         None => filter.matches_all().then(RunTaskInfo::default),
     })
 }
@@ -453,6 +572,7 @@ pub(crate) mod tests {
     use sched_core::access::{AllowList, Principal, Rights, Role};
     use sched_core::command::{AssignItem, Command};
     use sched_core::ids::TaskRef;
+    use sched_core::jobs::{CallOptions, NewCall};
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
@@ -500,6 +620,93 @@ pub(crate) mod tests {
 
     fn first_run_id(task: u64) -> RunId {
         RunId::new(TaskId(task), 1)
+    }
+
+    /// Returns tables with a paused job, task 1, in queue `mail`. Its 300 calls have arrived at second 2, and have their numbers as keys.
+    /// Calls 1 and 2 have expired, 3 to 5 were cancelled, and run 301 is a manual one.
+    pub(crate) fn paused_job() -> MemTables {
+        let action = EncodedAction { queue: Some("mail".into()), is_job: true, ..EncodedAction::default() };
+        let policy = PolicySpec::parse([("priority", "7"), ("heartbeat_url", "https://example.org/canary")]).unwrap();
+        let spec = TaskSpec { name: Some("shop.send".into()), policy, ..TaskSpec::new(Schedule::Manual, action) };
+        let call = |number: u64| NewCall {
+            job: "shop.send".into(),
+            arguments: b"canary".to_vec(),
+            options: CallOptions {
+                key: Some(number.to_string()),
+                expires: (number <= 2).then_some(Timestamp::from_millis(2500)),
+                ..CallOptions::default()
+            },
+            ..NewCall::default()
+        };
+        let (task, run) = (|| TaskRef::Id(TaskId(1)), |number| RunId::new(TaskId(1), number));
+        let calls = (1..=300).map(call).collect();
+        let commands = [
+            submit(spec),
+            Command::Enqueue { namespace: "default".into(), calls, new_jobs: Vec::new(), default_quota: u64::MAX },
+            Command::Due { runs: vec![run(1), run(2)] },
+            Command::Cancel { run: run(3) },
+            Command::Cancel { run: run(4) },
+            Command::Cancel { run: run(5) },
+            Command::Trigger { task: task(), params: Vec::new() },
+            Command::Pause { task: task(), until: None, note: String::new() },
+        ];
+        let mut tables = MemTables::new();
+        for (second, command) in (1..).zip(commands) {
+            apply(&mut tables, second as u64, second, command);
+        }
+        tables
+    }
+
+    #[test]
+    fn job_lists_each_matching_run_once_with_failed_calls_before_the_backlog() {
+        use RunState::{Failed, Pending, Running, Terminated};
+        let tables = paused_job();
+        let status = state::read_task_status(&tables, TaskId(1)).unwrap().unwrap();
+        let cause = state::read_run(&tables, first_run_id(1)).unwrap().unwrap().failure_cause();
+        let calls = |key: Option<&str>, error: Option<&str>, cause| RunFilter {
+            calls: Some(CallFilter {
+                stages: CallStage::ALL.into(),
+                key: key.map(Into::into),
+                error: error.map(Into::into),
+                cause,
+            }),
+            ..RunFilter::default()
+        };
+        for (filter, expected) in [
+            (state_filter(&[Failed]), vec![2, 1]),
+            (state_filter(&[Running]), vec![]),
+            (state_filter(&[Pending, Failed, Terminated]), [301, 2, 1].into_iter().chain((3..=300).rev()).collect()),
+            (calls(Some("200"), None, None), vec![200]),
+            (calls(Some("1"), None, None), vec![1]),
+            (calls(None, Some("expired"), None), vec![2, 1]),
+            (calls(None, None, cause), vec![2, 1]),
+        ] {
+            for limit in [1, 2, 1000] {
+                let (mut numbers, mut cursor) = (Vec::new(), Some(String::new()));
+                while let Some(from) = cursor.map(|text| parse_job_cursor(&text).unwrap()) {
+                    let page =
+                        list_job_runs(&tables, (TaskId(1), &status), &filter, from, limit, show_unredacted).unwrap();
+                    numbers.extend(page.runs.iter().map(|run| run.id.unwrap().number));
+                    cursor = Some(page.cursor).filter(|cursor| !cursor.is_empty());
+                }
+                assert_eq!(numbers, expected, "{:?} {:?}, {limit} a page", filter.states, filter.calls);
+            }
+        }
+    }
+
+    #[test]
+    fn waiting_call_shows_the_policies_and_pause_of_its_job_but_no_arguments_to_a_viewer() {
+        let tables = paused_job();
+        let run = state::read_run(&tables, RunId::new(TaskId(1), 300)).unwrap().unwrap();
+        let shown = crate::api::reads::run_to_wire(&tables, &access(AllowList::ANY), &run);
+        assert_eq!((shown.queue(), shown.priority, shown.pending()), ("mail", 7, v1::Pending::Paused));
+        assert!(!format!("{shown:?}").contains("canary"), "{shown:?}");
+        let text = sched_core::explain::explain_run(&tables, run.id).unwrap().unwrap().join("\n");
+        for part in
+            ["\"shop.send\", and has used 0 of", "is paused", "295 waiting", "2 × expired", "No worker has published"]
+        {
+            assert!(text.contains(part), "{part}: {text}");
+        }
     }
 
     /// A LOST run appears in two indexes: the index of lost runs, and the waiting queue. It stays in the waiting queue for as long as it

@@ -221,7 +221,7 @@ impl Reader {
     /// Returns the number of the attempt to read. If the run has no attempt yet and `follow` is set, this waits for the first attempt.
     /// Returns 0 if there is no attempt to read.
     async fn wait_for_attempt(&self) -> Result<u32, Status> {
-        let watch = self.api.watchers.watch(self.id.task);
+        let watch = self.api.watchers.watch_run(&self.load_run()?);
         loop {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();
@@ -286,9 +286,9 @@ impl Reader {
         status::failure(FailureKind::WorkerUnreachable, text)
     }
 
-    /// Waits briefly for the task to change. New output does not count as a change.
+    /// Waits briefly for the run to change. New output does not count as a change.
     async fn wait_for_change(&self) -> Result<(), Status> {
-        let watch = self.api.watchers.watch(self.id.task);
+        let watch = self.api.watchers.watch_run(&self.load_run()?);
         tokio::select! {
             _ = timeout(RETRY_DELAY, watch.changed()) => Ok(()),
             () = self.api.stopping.cancelled() => Err(status::node_stopping()),

@@ -5,7 +5,6 @@
 //! calls, so each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
 
 mod access;
-mod apps;
 mod calendars;
 mod change_runs;
 pub(crate) mod cluster;
@@ -13,6 +12,7 @@ mod forwarding;
 mod groups;
 mod grpc;
 mod idempotency;
+mod jobs;
 mod lists;
 mod logs;
 mod minutes;
@@ -49,6 +49,8 @@ pub(crate) struct ApiContext {
     pub(crate) leadership: Arc<Leadership>,
     /// Cached forecast of run starts per minute, used for charts.
     forecast: minutes::Forecast,
+    /// Lets the workers of a namespace publish their jobs one after the other. A hash of the namespace selects the lock.
+    publishing: [tokio::sync::Mutex<()>; 32],
 }
 
 impl ApiContext {
@@ -58,6 +60,7 @@ impl ApiContext {
             auth: leadership.auth.clone(),
             leadership,
             forecast: Default::default(),
+            publishing: Default::default(),
         }
     }
 }
@@ -71,6 +74,7 @@ impl Deref for ApiContext {
 }
 
 /// The API context together with the authenticated caller of one call. It dereferences to the [`ApiContext`].
+#[derive(Clone)]
 pub(crate) struct CallerApi {
     api: Arc<ApiContext>,
     caller: Caller,

@@ -1,24 +1,25 @@
-//! Lists [queues](sched_core::run::queue), and retries or dismisses their failed jobs.
+//! Lists [queues](sched_core::run::queue).
 
 use super::CallerApi;
-use super::access::secrets::namespace_or_default;
+use super::jobs::figures::{available_workers, oldest_waiting_call};
 use super::lists::page_size;
-use super::tasks::changes::propose_in_steps;
 use super::tasks::task_filter::Filter;
 use super::tasks::task_lists::{decode_cursor, encode_cursor};
 use crate::shared::{StopOnFault, offload};
 use crate::state;
-use crate::status::ApiError;
+use sched_core::StorageFault;
 use sched_core::call::Call;
 use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::jobs::NAMESPACE_LABEL;
 use sched_core::run::queue::{QueueCounts, is_application_queue};
 use sched_core::tables::{Key, Table, View, decode_record, keys};
-use sched_core::task::validate;
 use sched_core::workers::session::Session;
-use sched_core::{Command, StorageFault};
-use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueReply, SettleQueueRequest};
+use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue};
 use std::collections::BTreeMap;
 use tonic::Status;
+
+/// Maximum number of jobs that are searched for the oldest waiting call of a queue.
+const JOBS_PER_QUEUE_MAX: usize = 1000;
 
 /// Handles `ListQueues`.
 pub(crate) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<ListQueuesReply, Status> {
@@ -57,33 +58,38 @@ fn read_page(
     let cursor = last.map(|key| encode_cursor(&(0, key.clone()))).unwrap_or_default();
     let queues = found.into_iter().take(limit).map(|(key, [scheduled, waiting, running, failed])| {
         let (namespace, name) = keys::Queue::decode(&key).unwrap_or_default();
-        let serves = |worker: &&Session| worker.queues.contains(name) && worker.namespaces.allows(namespace);
-        Queue {
+        let serves = |worker: &&Session| {
+            worker.queues.contains(name)
+                && worker.namespaces.allows(namespace)
+                && worker.labels.get(NAMESPACE_LABEL).is_none_or(|own| own == namespace)
+        };
+        // A paused job has no ready or blocked runs, so look into the backlogs too.
+        let mut due = Vec::from_iter(oldest.get(&key).copied());
+        if waiting > 0 {
+            for (job, _) in keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)? {
+                due.extend(oldest_waiting_call(view, keys::Job::parts(&job)?.2)?);
+            }
+        }
+        Ok(Queue {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             scheduled,
             waiting,
             running,
             failed,
-            oldest_unix_ms: oldest.get(&key).copied(),
+            oldest_unix_ms: due.into_iter().min(),
             workers: workers.iter().filter(serves).count() as u32,
-        }
+        })
     });
-    Ok(ListQueuesReply { queues: queues.collect(), cursor })
+    Ok(ListQueuesReply { queues: queues.collect::<Result<_, StorageFault>>()?, cursor })
 }
 
-fn available_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
-    let drained = state::drained_worker_names(view)?;
-    let is_available =
-        |session: &Session| !session.closing && session.silence.is_none() && !drained.contains(&session.worker);
-    Ok(state::sessions(view)?.into_iter().map(|(_, session)| session).filter(is_available).collect())
-}
-
-/// Returns the table keys of the queues that a worker serves. If the worker has several namespaces, only the first is used. The queue list
-/// includes these queues even if they have no jobs.
+/// Returns the table keys of the queues that a worker serves. They are in the namespace of its application, or else in its first
+/// namespace. The queue list includes these queues even if they are empty.
 fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
     let first = worker.namespaces.names().and_then(|names| names.first());
-    let namespace = first.map_or(DEFAULT_NAMESPACE, String::as_str);
+    let own = worker.labels.get(NAMESPACE_LABEL).filter(|own| worker.namespaces.allows(own));
+    let namespace = own.or(first).map_or(DEFAULT_NAMESPACE, String::as_str);
     let queues = worker.queues.iter().filter(|name| is_application_queue(name));
     queues.map(move |name| Key::Queue(namespace, name).encode())
 }
@@ -99,18 +105,6 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
         }
     }
     Ok(oldest)
-}
-
-/// Handles `SettleQueue`, which retries or dismisses a queue's failed jobs. The work is proposed in steps, and only the first step carries
-/// the request key.
-pub(crate) async fn settle(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let namespace = namespace_or_default(call.namespace);
-    validate::validate_name("namespace", &namespace)?;
-    validate::validate_name("queue", &call.queue)?;
-    let until = api.leader_time().await?;
-    let command = Command::SettleQueue { namespace, queue: call.queue, retry: call.retry, until };
-    Ok(SettleQueueReply { jobs: propose_in_steps(api, context, command).await? })
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! A handler uses the same view of the tables to check the caller's rights and to build the reply. Tasks and runs outside the caller's
 //! namespaces are reported as not found.
 
+use super::jobs::figures::JobReader;
 use super::tasks::warnings;
 use super::{ApiContext, CallerApi, redact};
 use crate::auth::{Caller, wait_for_revocation};
@@ -82,14 +83,8 @@ pub(crate) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<R
 }
 
 pub(crate) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
-    let task = state::task(view, run.id.task).or_stop();
-    let status = state::read_task_status(view, run.id.task).or_stop();
-    let task = task.map(|task| RunTaskInfo::from(&task.spec)).unwrap_or_default();
-    redact::redact_run(
-        access,
-        &run.namespace,
-        run_with_contact_note(view, run, &task.with_usual_duration(status.as_ref())),
-    )
+    let task = task_and_status(view, run.id.task).map(|(task, status)| RunTaskInfo::new(&task, &status));
+    redact::redact_run(access, &run.namespace, run_with_contact_note(view, run, &task.unwrap_or_default()))
 }
 
 /// Converts a run to wire form, and adds the ids of the upstream runs that it depends on. If the run's worker is not responding or is
@@ -128,7 +123,12 @@ pub(crate) async fn get_task(api: &CallerApi, call: GetTaskRequest) -> Result<Ge
         ledger.push(to_wire::ledger_line(&line));
     }
     let ahead = load_next_occurrence(api, id).await?;
-    let task = task_to_wire(&view, &access, id, &task, &status).or_stop();
+    let mut reader = JobReader::new(api.clock.now());
+    let mut job = reader.read(&view, &access, id, &task, &status).or_stop();
+    if let Some(job) = &mut job {
+        reader.add_history(&view, id, job).or_stop();
+    }
+    let task = v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
     Ok(GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
 }
 
@@ -153,10 +153,12 @@ pub(crate) async fn get_run(api: &CallerApi, call: GetRunRequest) -> Result<GetR
     let (view, access) = api.read(Call::GetRun).await?;
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
+    let args = run.read_arguments(&view).or_stop().filter(|_| access.rights.can_read_sensitive_values(&run.namespace));
     Ok(GetRunReply {
         run: Some(v1::Run { progress, ..run_to_wire(&view, &access, &run) }),
+        args: args.unwrap_or_default().into(),
+        result: redact::redact_result(&access, &run.namespace, run.read_result(&view).or_stop()).into(),
         output_tail: run.output_tail.into(),
-        result: redact::redact_result(&access, &run.namespace, run.result).into(),
     })
 }
 
@@ -263,10 +265,13 @@ pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> 
         Some(wait_request::Subject::Run(run)) => WaitTarget::Run(from_wire::run_id(Some(run))?),
         None => return Err(status::invalid_field("subject", "is absent; expected a task or a run").into()),
     };
-    let watch = api.watchers.watch(match subject {
-        WaitTarget::Task(task) => task,
-        WaitTarget::Run(run) => run.task,
-    });
+    let watch = match subject {
+        WaitTarget::Task(task) => api.watchers.watch(task, None),
+        WaitTarget::Run(id) => {
+            let view = api.replica.view();
+            api.watchers.watch_run(&find_run(&view, &api.caller.authorize(&view, Call::Wait)?, id)?)
+        }
+    };
     // The leader may already have the run's result, but be waiting to propose it to the log. So flush the delayed proposals now.
     api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
@@ -303,9 +308,7 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
             Ok(WaitReply {
                 ended: status.state.is_ended(),
                 task: Some(task_to_wire(view, &access, id, &task, &status).or_stop()),
-                run: run.map(|run| {
-                    redact::redact_run(&access, &run.namespace, to_wire::run(&run, &RunTaskInfo::from(&task.spec)))
-                }),
+                run: run.map(|run| run_to_wire(view, &access, &run)),
             })
         }
     }

@@ -18,10 +18,13 @@ pub(crate) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSp
     spec
 }
 
-/// Hides a run's parameter values unless the caller may read them. Like a task's other inputs, parameters can contain secrets.
+/// Hides a run's parameter values and arguments unless the caller may read them. Like a task's other inputs, they can contain secrets.
 pub(crate) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
     if !access.rights.has_role(Role::Runner, namespace, run.task_name.as_deref()) {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
+    }
+    if let Some(call) = run.call.as_mut().filter(|_| !access.rights.can_read_sensitive_values(namespace)) {
+        redact_text(&mut call.args_preview);
     }
     run
 }

@@ -1,9 +1,10 @@
 //! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring module.
 
 use super::cluster::{channels, check, members, overview, problems, workers};
+use super::jobs::{enqueue, publish, sweeps};
 use super::tasks::{apply, changes, definitions, submit, task_lists};
 use super::{
-    ApiContext, CallerApi, apps, calendars, change_runs, groups, lists, logs, minutes, queues, reads, timeline, watch,
+    ApiContext, CallerApi, calendars, change_runs, groups, lists, logs, minutes, queues, reads, timeline, watch,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
 use crate::leader::serve_stream;
@@ -72,6 +73,8 @@ serve! {
     Scheduler for Handlers {
         submit(SubmitRequest) = submit::submit_one;
         submit_many(SubmitManyRequest) = submit::submit_many;
+        enqueue(EnqueueRequest) = enqueue::enqueue;
+        change_calls(ChangeCallsRequest) = sweeps::change_calls;
         dequeue(DequeueRequest) = changes::dequeue;
         r#move(MoveRequest) = changes::reschedule_task;
         trigger(TriggerRequest) = changes::trigger;
@@ -86,7 +89,7 @@ serve! {
         backfill(BackfillRequest) = changes::backfill;
         update(UpdateRequest) = definitions::update;
         apply(ApplyRequest) = apply::apply_task_definition;
-        apply_app(ApplyAppRequest) = apps::apply_app;
+        apply_app(ApplyAppRequest) = publish::apply_app;
         delete_history(DeleteHistoryRequest) = definitions::delete_history;
         get_config(GetConfigRequest) = definitions::get_config;
         set_config(SetConfigRequest) = definitions::set_config;
@@ -113,7 +116,7 @@ serve! {
         list_calendars(ListCalendarsRequest) = calendars::list;
         list_groups(ListGroupsRequest) = groups::list;
         list_queues(ListQueuesRequest) = queues::list;
-        settle_queue(SettleQueueRequest) = queues::settle;
+        settle_queue(SettleQueueRequest) = sweeps::settle_queue;
         set_channel(SetChannelRequest) = channels::set;
         delete_channel(DeleteChannelRequest) = channels::delete;
         test_channel(TestChannelRequest) = channels::test;

@@ -89,8 +89,8 @@ struct TimelineRows {
     more: bool,
     /// The last key read from the waiting queue. It is set only if more keys may follow.
     last: Option<Vec<u8>>,
-    /// Whether queue jobs that call the same function share one timeline row.
-    merges_jobs: bool,
+    /// Whether the one-time tasks of a queue share one timeline row.
+    merges_queues: bool,
 }
 
 #[derive(Default)]
@@ -179,11 +179,11 @@ impl TimelineRows {
             }
         }
         if past.order.len() > INDEX_PAGE_SIZE {
-            // There may be too many tasks to read. Move the tasks that have run only once to the end of the list, so that one-time jobs do
+            // There may be too many tasks to read. Move the tasks that have run only once to the end of the list, so that one-time tasks do
             // not displace recurring tasks.
             past.order.sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
-        past.merges_jobs = true;
+        past.merges_queues = true;
         Ok(past)
     }
 
@@ -231,7 +231,7 @@ fn build_reply(
 ) -> Result<TimelineReply, StorageFault> {
     let mut calendars = CalendarCache::default();
     let mut tasks: Vec<TimelineTask> = Vec::new();
-    let mut rows_of_jobs = HashMap::new();
+    let mut rows_of_queues = HashMap::new();
     let (mut last, mut read_last) = (past.last, None);
     for (read, (id, key)) in past.order.into_iter().enumerate() {
         if tasks.len() == limit || read == TASKS_READ_MAX || search.is_exceeded(read - tasks.len()) {
@@ -253,17 +253,16 @@ fn build_reply(
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
         }
-        let queue = status.job_queue().filter(|_| past.merges_jobs);
-        let title = queue.and_then(|_| task.spec.job_title());
-        let place = match title.clone() {
-            Some(title) => *rows_of_jobs.entry((status.namespace.clone(), title)).or_insert(tasks.len()),
+        let queue = status.one_shot_queue().filter(|_| past.merges_queues);
+        let place = match queue {
+            Some(queue) => *rows_of_queues.entry((status.namespace.clone(), queue.to_owned())).or_insert(tasks.len()),
             None => tasks.len(),
         };
         if place == tasks.len() {
             tasks.push(TimelineTask {
                 id: id.0,
                 zone: task.spec.time_zone().unwrap_or_default().to_owned(),
-                name: title.or(task.spec.name),
+                name: queue.map(str::to_owned).or(task.spec.name),
                 namespace: task.spec.namespace,
                 queue: queue.map(str::to_owned),
                 more_ahead,

@@ -42,7 +42,7 @@ use sched_core::Rejection;
 use sched_core::access::{Access, AccessToken, Principal};
 use sched_core::call::Call;
 use sched_core::tables::View;
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, CLIENT_ORIGIN_KEY, FORWARDED_FOR, TRACEPARENT};
 use sched_trust::{SecretHash, Token};
 use std::collections::HashMap;

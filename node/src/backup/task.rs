@@ -13,7 +13,7 @@ use crate::shared::{SharedNodeState, offload};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use sched_client::worker::stop::{StopSignal, StopUrgency};
-use sched_core::workers::session::NODE_QUEUE;
+use sched_core::run::queue::NODE_QUEUE;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::Job;
 use sched_proto::v1::{BackupEnd, BackupRequest};

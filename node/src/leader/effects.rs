@@ -29,6 +29,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
                 term.ticker.request_full_scan();
                 term.drain.notify_one();
                 term.expand.notify_one();
+                term.sweep.notify_one();
                 term.releaser.request_scan(None, None);
                 term.notify.notify_one();
                 resend_assigned_runs(&term).or_stop();
@@ -47,6 +48,7 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             LeaderHint::Due { priority, at } => term.ticker.notify_due(*priority, *at),
             LeaderHint::WakeTicker => term.ticker.request_full_scan(),
             LeaderHint::WakeDrain => term.drain.notify_one(),
+            LeaderHint::WakeSweeper => term.sweep.notify_one(),
             LeaderHint::WakeReleaser { task, at } => term.releaser.request_scan(*task, *at),
             LeaderHint::RunReady(place) if place.class == PARENT_CLASS => term.expand.notify_one(),
             LeaderHint::WakeDispatcher => term.expand.notify_one(),
@@ -69,6 +71,9 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             }
             LeaderHint::Kill { run, token, session } => {
                 messages.entry(*session).or_default().kills.push(attempt_to_wire(*run, *token));
+            }
+            LeaderHint::Recall { run, token, session } => {
+                messages.entry(*session).or_default().recalls.push(attempt_to_wire(*run, *token));
             }
             LeaderHint::RunClosed { state, .. } => match state {
                 RunState::Finished => term.counters.finished.add(1),
@@ -99,10 +104,10 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
     Ok(())
 }
 
-/// Sends start and kill requests to a worker. They are split into several messages if needed, so that each message stays far below the size
-/// limit.
+/// Sends starts, kills and recalls to a worker. They are split into several messages if needed, so that each message stays far below the
+/// size limit.
 pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
-    let ToWorker { runs, kills, .. } = message;
+    let ToWorker { runs, kills, recalls, .. } = message;
     let (mut part, mut bytes) = (ToWorker::default(), 0);
     for run in runs {
         let size = run.encoded_len();
@@ -115,7 +120,8 @@ pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
     }
     // Send the kill requests last, because a worker ignores a request to kill an attempt that it has not received yet.
     part.kills = kills;
-    if !part.runs.is_empty() || !part.kills.is_empty() {
+    part.recalls = recalls;
+    if part != ToWorker::default() {
         link.send(part);
     }
 }
@@ -131,7 +137,7 @@ fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
 }
 
 /// Builds a message with a start request for each run assigned to `session`, and a kill request for each run that is being stopped.
-/// Attempts for which `knows` returns true are left out.
+/// Attempts for which `knows` returns true get neither. The message also recalls all calls that were prefetched before their job changed.
 pub(crate) fn assigned_runs_message(
     term: &LeaderTerm,
     view: &impl View,
@@ -146,6 +152,9 @@ pub(crate) fn assigned_runs_message(
         let Some((token, _)) = run.state.current_attempt_and_session() else {
             continue;
         };
+        if state::read_task_status(view, id.task)?.is_some_and(|status| run.must_be_recalled(&status)) {
+            message.recalls.push(attempt_to_wire(id, token));
+        }
         if knows(id, token) {
             continue;
         }

@@ -26,7 +26,9 @@ use sched_core::Timestamp;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_proto::v1::{Node, ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
-use scheduling::{calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, spool_release, ticker};
+use scheduling::{
+    calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, spool_release, sweeper, ticker,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
@@ -61,6 +63,7 @@ pub(crate) struct LeaderTerm {
     ticker: ticker::TickerWaker,
     drain: Notify,
     expand: Notify,
+    sweep: Notify,
     releaser: releaser::ReleaserWaker,
     notify: Notify,
     reports: reports::Queue,
@@ -200,6 +203,7 @@ impl LeaderJobs {
             ticker: ticker::TickerWaker::default(),
             drain: Notify::new(),
             expand: Notify::new(),
+            sweep: Notify::new(),
             releaser: releaser::ReleaserWaker::default(),
             notify: Notify::new(),
             reports,
@@ -230,6 +234,8 @@ impl LeaderJobs {
         tasks.spawn(leases::confirm_heartbeats(term.clone()));
         tasks.spawn(leases::expire_sessions(term.clone()));
         tasks.spawn(janitor::run(shared.clone()));
+        tasks.spawn(janitor::limit_calls(term.clone()));
+        tasks.spawn(sweeper::run(term.clone()));
         tasks.spawn(minute_tick::run(shared.clone()));
         tasks.spawn(keys::run(term.clone()));
         tasks.spawn(refresh::run(term.clone()));

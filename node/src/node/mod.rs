@@ -134,7 +134,7 @@ pub struct Node {
     server: JoinHandle<()>,
     server_stop: CancellationToken,
     /// Tasks that are aborted when the node stops.
-    background: [JoinHandle<()>; 3],
+    background: [JoinHandle<()>; 4],
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
     _consensus: ConsensusThread,
@@ -208,8 +208,10 @@ impl Node {
         let tls = shared.keys.tls().with_web_certificate(web.clone());
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
+        let folder = &shared.config.data_dir;
         let background = [
-            tokio::spawn(disk::monitor_free_space(shared.disk.clone(), shared.config.data_dir.clone())),
+            tokio::spawn(disk::monitor_free_space(shared.disk.clone(), folder.clone())),
+            tokio::spawn(disk::reclaim_space(shared.disk.clone(), folder.clone(), shared.replica.clone())),
             tokio::spawn(maintain_keys(shared.clone(), web, plain)),
             tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
         ];

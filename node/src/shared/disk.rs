@@ -4,8 +4,12 @@
 //! safeguard the whole cluster would stop at once, and could not even delete anything. So each node watches its own disk and reports when
 //! free space is below a reserve. While too few voters have space, the leader rejects new work ([`crate::leader`]). Commands that end, move
 //! or delete something still work, using the reserve.
+//!
+//! Before it comes to that, the disk is *tight*. The node then frees the space of deleted data. If that is not enough, the leader deletes
+//! the oldest finished calls.
 
 use crate::offload::offload;
+use sched_raft::Replica;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,6 +21,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Once the disk is low on space, it stays marked as low until the free space exceeds the reserve by an eighth. This margin keeps the state
 /// from flapping.
 const HYSTERESIS_DIVISOR: u64 = 8;
+/// Number of times that a node tries to free space on a tight disk before finished calls are deleted.
+const RECLAIM_ROUNDS: u64 = 3;
+/// By default, the calls of one namespace may take 1/n of the disk above the reserve. They can be on disk three times: in the log, in the
+/// tables and in a snapshot. That leaves half of the space to the others.
+const BACKLOG_DIVISOR: u64 = 6;
 
 /// Latest state of the data folder's disk.
 #[derive(Debug)]
@@ -25,12 +34,33 @@ pub(crate) struct Disk {
     /// Free space in bytes. It is [`u64::MAX`] before the first check, or if the system does not report free space.
     free_bytes: AtomicU64,
     low: AtomicBool,
+    /// Size of the disk without the reserve, or [`u64::MAX`] if it is unknown.
+    usable_bytes: AtomicU64,
+    /// Number of consecutive checks that have found the disk tight.
+    tight_rounds: AtomicU64,
 }
 
 impl Disk {
     /// Creates the state for a disk whose free space is not known yet. If `reserve_bytes` is 0, the disk never counts as low on space.
     pub(crate) fn new(reserve_bytes: u64) -> Self {
-        Self { reserve_bytes, free_bytes: AtomicU64::new(u64::MAX), low: AtomicBool::new(false) }
+        let [free_bytes, usable_bytes, tight_rounds] = [u64::MAX, u64::MAX, 0].map(AtomicU64::new);
+        Self { reserve_bytes, free_bytes, low: AtomicBool::new(false), usable_bytes, tight_rounds }
+    }
+
+    /// Returns the default quota for the calls of one namespace, in bytes.
+    pub(crate) fn backlog_quota(&self) -> u64 {
+        self.usable_bytes.load(Ordering::Relaxed) / BACKLOG_DIVISOR
+    }
+
+    /// Whether less than twice the reserve is free. A small disk is tight only once half of its usable space is taken.
+    fn is_tight(&self) -> bool {
+        let margin = self.reserve_bytes.min(self.usable_bytes.load(Ordering::Relaxed) / 2);
+        self.free_bytes.load(Ordering::Relaxed) < self.reserve_bytes.saturating_add(margin)
+    }
+
+    /// Whether the disk is tight although the space of deleted data was freed.
+    pub(crate) fn stays_tight(&self) -> bool {
+        self.tight_rounds.load(Ordering::Relaxed) > RECLAIM_ROUNDS
     }
 
     /// Whether the free disk space has fallen below the reserve.
@@ -64,10 +94,26 @@ impl Disk {
     }
 }
 
-/// Returns how many bytes an unprivileged user can still write to the disk that holds `folder`.
-pub(crate) fn free_bytes(folder: &Path) -> std::io::Result<u64> {
+/// Returns how many bytes an unprivileged user can still write to the disk that holds `folder`, and the size of that disk.
+fn measure(folder: &Path) -> std::io::Result<[u64; 2]> {
     let stat = rustix::fs::statvfs(folder)?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    Ok([stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize)))
+}
+
+/// Frees the space of deleted data whenever the disk is tight, until the node stops.
+pub(crate) async fn reclaim_space(disk: Arc<Disk>, folder: PathBuf, replica: Replica) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if !disk.is_tight() {
+            disk.tight_rounds.store(0, Ordering::Relaxed);
+            continue;
+        }
+        disk.tight_rounds.fetch_add(1, Ordering::Relaxed);
+        let (path, least) = (folder.clone(), disk.reserve_bytes / 2);
+        if let Err(e) = replica.reclaim_space(move || measure(&path).is_ok_and(|[free, _]| free > least)).await {
+            tracing::warn!(error = %e, "disk space not reclaimed");
+        }
+    }
 }
 
 /// Monitors the disk until the node stops.
@@ -75,8 +121,13 @@ pub(crate) async fn monitor_free_space(disk: Arc<Disk>, folder: PathBuf) {
     loop {
         // Offload the check, because a hanging disk would block the thread.
         let path = folder.clone();
-        match offload(move || free_bytes(&path)).await {
-            Ok(Ok(free)) => record_and_log_free_space(&disk, free, &folder),
+        match offload(move || measure(&path)).await {
+            Ok(Ok([free, size])) => {
+                // Some file systems report no size. Calls then have no default quota.
+                let usable = size.checked_sub(disk.reserve_bytes).filter(|usable| *usable > 0);
+                disk.usable_bytes.store(usable.unwrap_or(u64::MAX), Ordering::Relaxed);
+                record_and_log_free_space(&disk, free, &folder);
+            }
             Ok(Err(e)) => {
                 tracing::warn!(error = %e, folder = %folder.display(), "free disk space unknown")
             }
@@ -114,5 +165,18 @@ mod tests {
         }
         let never = Disk::new(0);
         assert_eq!((never.record_free_bytes(0), never.is_low()), (None, false));
+    }
+
+    #[test]
+    fn quota_and_tightness_fit_small_and_large_disks() {
+        for (size_mib, quota_mib, tight_below_mib) in [(700, 31, 606), (19_000, 3081, 1024)] {
+            let disk = Disk::new(512 << 20);
+            disk.usable_bytes.store((size_mib - 512) << 20, Ordering::Relaxed);
+            assert_eq!(disk.backlog_quota() >> 20, quota_mib);
+            for (free_mib, is_tight) in [(tight_below_mib, false), (tight_below_mib - 1, true)] {
+                disk.record_free_bytes(free_mib << 20);
+                assert_eq!((disk.is_tight(), disk.is_low()), (is_tight, false));
+            }
+        }
     }
 }

@@ -6,31 +6,43 @@
 
 use parking_lot::Mutex;
 use sched_core::LeaderHint;
-use sched_core::ids::TaskId;
+use sched_core::ids::{RunId, TaskId};
+use sched_core::run::Run;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 
+/// A task, and the run number if only one call of it is watched.
+type Subject = (TaskId, Option<u64>);
+
 /// Watchers by task.
 #[derive(Default)]
 pub(crate) struct Watchers {
-    by_task: Mutex<HashMap<TaskId, (Arc<Notify>, usize)>>,
+    by_task: Mutex<HashMap<Subject, (Arc<Notify>, usize)>>,
     /// A counter that increases whenever an access record changes.
     access: watch::Sender<u64>,
 }
 
 impl Watchers {
-    /// Returns a handle that is notified whenever the task or one of its runs changes. Drop the handle to stop watching.
-    pub(crate) fn watch(self: &Arc<Self>, task: TaskId) -> TaskWatcher {
+    /// Returns a handle that is notified whenever the task or one of its runs changes, or only when `call` changes. Drop the handle to stop
+    /// watching.
+    pub(crate) fn watch(self: &Arc<Self>, task: TaskId, call: Option<u64>) -> TaskWatcher {
         let mut by_task = self.by_task.lock();
-        let (notify, watchers) = by_task.entry(task).or_default();
+        let (notify, watchers) = by_task.entry((task, call)).or_default();
         *watchers += 1;
-        TaskWatcher { watchers: self.clone(), task, notify: notify.clone() }
+        TaskWatcher { watchers: self.clone(), subject: (task, call), notify: notify.clone() }
     }
 
-    /// Whether a task has a watcher on this node.
-    pub(crate) fn is_watched(&self, task: TaskId) -> bool {
-        self.by_task.lock().contains_key(&task)
+    /// Watches a run. A call is watched alone, because its job may have thousands of watchers and changes. For any other run the whole task
+    /// is watched, so that a parent's watcher also notices its children.
+    pub(crate) fn watch_run(self: &Arc<Self>, run: &Run) -> TaskWatcher {
+        self.watch(run.id.task, run.call.is_some().then_some(run.id.number))
+    }
+
+    /// Whether a run or its task has a watcher on this node.
+    pub(crate) fn is_watched(&self, run: RunId) -> bool {
+        let by_task = self.by_task.lock();
+        [None, Some(run.number)].iter().any(|call| by_task.contains_key(&(run.task, *call)))
     }
 
     /// Returns a receiver that is notified when rights or rules have changed.
@@ -54,12 +66,12 @@ impl Watchers {
             return;
         }
         for effect in batch {
-            let task = match effect {
-                LeaderHint::RunChanged { run } => run.task,
-                LeaderHint::TaskChanged { task } => *task,
+            let subjects: &[Subject] = match effect {
+                LeaderHint::RunChanged { run } => &[(run.task, None), (run.task, Some(run.number))],
+                LeaderHint::TaskChanged { task } => &[(*task, None)],
                 _ => continue,
             };
-            if let Some((notify, _)) = by_task.get(&task) {
+            for (notify, _) in subjects.iter().filter_map(|subject| by_task.get(subject)) {
                 notify.notify_waiters();
             }
         }
@@ -69,7 +81,7 @@ impl Watchers {
 /// One watcher of a task.
 pub(crate) struct TaskWatcher {
     watchers: Arc<Watchers>,
-    task: TaskId,
+    subject: Subject,
     notify: Arc<Notify>,
 }
 
@@ -84,10 +96,10 @@ impl TaskWatcher {
 impl Drop for TaskWatcher {
     fn drop(&mut self) {
         let mut by_task = self.watchers.by_task.lock();
-        if let Some((_, watchers)) = by_task.get_mut(&self.task) {
+        if let Some((_, watchers)) = by_task.get_mut(&self.subject) {
             *watchers -= 1;
             if *watchers == 0 {
-                by_task.remove(&self.task);
+                by_task.remove(&self.subject);
             }
         }
     }
@@ -98,11 +110,24 @@ mod tests {
     use super::*;
     use std::pin::pin;
 
+    #[test]
+    fn change_of_a_call_wakes_only_its_own_watchers_and_those_of_the_task() {
+        let (watchers, run) = (Arc::new(Watchers::default()), RunId::new(TaskId(1), 7));
+        let other = watchers.watch(run.task, Some(8));
+        assert!(!watchers.is_watched(run));
+        let own = watchers.watch(run.task, Some(7));
+        assert!(watchers.is_watched(run));
+        let whole = watchers.watch(run.task, None);
+        let changes = [&other, &own, &whole].map(TaskWatcher::changed);
+        watchers.notify(&[LeaderHint::RunChanged { run }]);
+        assert_eq!(changes.map(|changed| pin!(changed).enable()), [false, true, true]);
+    }
+
     #[tokio::test]
     async fn a_change_before_the_await_is_noticed() {
         let watchers = Arc::new(Watchers::default());
-        let watch = watchers.watch(TaskId(1));
-        let other = watchers.watch(TaskId(1));
+        let watch = watchers.watch(TaskId(1), None);
+        let other = watchers.watch(TaskId(1), None);
         {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();

@@ -1,7 +1,7 @@
 //! What a node tells monitoring services and collectors, while runs start and end.
 
 use super::one_node::{TestNode, WAIT_TIMEOUT, now, shell, submit_request};
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_proto::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

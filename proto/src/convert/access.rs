@@ -61,6 +61,7 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
         mail_domains: allow_list_to_wire(&rules.mail_domains),
         tasks_max: rules.tasks_max,
         running_max: rules.running_max,
+        backlog_bytes_max: rules.backlog_bytes_max,
         notify: rules.notify.clone(),
         images: allow_list_to_wire(&rules.images),
     }
@@ -79,6 +80,7 @@ pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Reje
         mail_domains: allow_list_from_wire("mail_domains", rules.mail_domains)?,
         tasks_max: rules.tasks_max,
         running_max: rules.running_max,
+        backlog_bytes_max: rules.backlog_bytes_max,
         notify: rules.notify.clone(),
         images: allow_list_from_wire("images", rules.images)?,
     })
@@ -305,6 +307,7 @@ mod tests {
             http: Some("public, 10.1.0.0/16".parse().unwrap()),
             tasks_max: Some(7),
             running_max: Some(3),
+            backlog_bytes_max: Some(4096),
             notify: vec!["ops".to_owned()],
             images: AllowList::from_names(["alpine"]),
             ..NamespaceRules::default()

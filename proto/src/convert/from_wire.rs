@@ -4,14 +4,31 @@ use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::config::{Config, check_setting_key};
 use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey, RunId, TaskId, TaskRef};
+use sched_core::jobs::{CallFilter, CallStage};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::run::LostRunOutcome;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
+use sched_core::task::validate::validate_name;
 use sched_core::task::{NextRun, ParamSpec, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Rejection, Timestamp};
 
 /// Time zone that is used if a zone field is empty.
 const ZONE_DEFAULT: &str = "UTC";
+
+/// Converts a filter for the calls in `stages`.
+///
+/// # Errors
+/// Fails if a condition is empty or too long, or if the id of the cause is malformed.
+pub fn call_filter(filter: Option<v1::CallFilter>, stages: Vec<CallStage>) -> Result<CallFilter, Rejection> {
+    let v1::CallFilter { key, error, cause } = filter.unwrap_or_default();
+    for (field, text) in [("key", &key), ("error", &error)] {
+        text.as_ref().map_or(Ok(()), |text| validate_name(field, text))?;
+    }
+    let cause = cause.map(|id| u32::from_str_radix(&id, 16)).transpose();
+    let cause =
+        cause.map_err(|_| Rejection::invalid("cause", "expected eight hexadecimal digits, as the job lists them"))?;
+    Ok(CallFilter { stages, key, error, cause })
+}
 
 fn missing_field(field: &str, expected: &str) -> Rejection {
     Rejection::invalid(field, format!("is missing; expected {expected}"))

@@ -127,6 +127,7 @@ fn actions() -> Vec<Action> {
             queue: "images".into(),
             payload: vec![0, 255].into(),
             progress_timeout_ms: Some(30_000),
+            job: false,
         }),
         Action::Container(ContainerAction {
             image: "alpine".into(),

@@ -11,8 +11,10 @@ use crate::v1;
 use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::SpoolOp;
+use sched_core::explain::{describe_predecessor, describe_worker_requirements};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
-use sched_core::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use sched_core::jobs::{CallStage, Sweep, SweepAction};
+use sched_core::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use sched_core::run::reason::RunReason;
 use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
@@ -240,6 +242,8 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         }),
         last_scheduled_at_unix_ms: status.last_scheduled.map(Timestamp::as_millis),
         runs_created: status.runs_created,
+        // The node adds the figures of a job, which need further records.
+        job: None,
         newest_run: status.newest_run,
         live: status.live.clone(),
         deferred: status.deferred.clone(),
@@ -295,39 +299,49 @@ pub fn run_state(state: RunState) -> v1::RunState {
 /// Details of a task that are shown with each of its runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunTaskInfo {
-    job_title: Option<String>,
     name: Option<String>,
     zone: Option<String>,
     usual_ms: Option<u64>,
-}
-
-impl From<&TaskSpec> for RunTaskInfo {
-    fn from(spec: &TaskSpec) -> Self {
-        Self {
-            name: spec.name.clone(),
-            zone: spec.time_zone().map(str::to_owned),
-            usual_ms: None,
-            job_title: spec.job_title(),
-        }
-    }
+    queue: Option<String>,
+    priority: i8,
+    is_paused: bool,
 }
 
 impl RunTaskInfo {
-    /// Adds the usual duration of the task's runs.
-    #[must_use]
-    pub fn with_usual_duration(self, status: Option<&TaskStatus>) -> Self {
-        let usual_ms = status.and_then(|status| status.recent.usual_ms);
-        Self { usual_ms, ..self }
+    /// Collects the details of a task.
+    pub fn new(task: &Task, status: &TaskStatus) -> Self {
+        Self {
+            name: task.spec.name.clone(),
+            zone: task.spec.time_zone().map(str::to_owned),
+            usual_ms: status.recent.usual_ms,
+            queue: status.queue.clone(),
+            priority: status.policy.run.priority,
+            is_paused: status.pause.is_some(),
+        }
     }
 }
 
 /// Converts a run to its protobuf message, without the run's output.
 pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
-    let (pending, delayed_until) = match run.state {
+    // A call that waits for admission, or has ended without it, does not have its job's current policies.
+    let lacks_policies =
+        run.queue.is_none() || matches!(run.call_stage(), Some(CallStage::Scheduled | CallStage::Backlog));
+    let (priority, queue) = match run.call.as_ref().filter(|_| lacks_policies).map(|call| &call.options) {
+        Some(own) => (own.priority.unwrap_or(task.priority), own.queue.as_ref().or(task.queue.as_ref())),
+        None => (run.policy.priority, run.queue.as_ref()),
+    };
+    let state = match run.state {
+        RunState::Pending(Backlog | Ready | Blocked) if task.is_paused && run.call.is_some() => {
+            RunState::Pending(Paused)
+        }
+        state => state,
+    };
+    let (pending, delayed_until) = match state {
         RunState::Pending(Ready) => (v1::Pending::Ready, None),
         RunState::Pending(Delayed { until }) => (v1::Pending::Delayed, Some(until)),
         RunState::Pending(Deferred | Successor) => (v1::Pending::Deferred, None),
         RunState::Pending(Blocked) => (v1::Pending::Blocked, None),
+        RunState::Pending(Backlog) => (v1::Pending::Backlog, None),
         RunState::Pending(Paused) => (v1::Pending::Paused, None),
         RunState::Pending(Absent { until }) => (v1::Pending::Absent, Some(until)),
         RunState::Pending(Needing { until }) => (v1::Pending::Needing, Some(until)),
@@ -347,6 +361,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         RunOrigin::Scheduled => (v1::RunOrigin::Schedule, None),
         RunOrigin::CatchUp => (v1::RunOrigin::CatchUp, None),
         RunOrigin::Manual(_) => (v1::RunOrigin::Manual, None),
+        RunOrigin::Call => (v1::RunOrigin::Call, None),
         RunOrigin::Backfill(_) => (v1::RunOrigin::Backfill, None),
         RunOrigin::After { run, is_backfill, .. } if is_backfill => (v1::RunOrigin::Backfill, Some(run_id(run))),
         RunOrigin::After { run, .. } => (v1::RunOrigin::After, Some(run_id(run))),
@@ -354,7 +369,6 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     v1::Run {
         id: Some(run_id(run.id)),
         task_name: task.name.clone(),
-        job_title: task.job_title.clone(),
         zone: task.zone.clone().unwrap_or_default(),
         state: run_state(run.state).into(),
         pending: pending.into(),
@@ -372,9 +386,9 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         attempts: run.attempts.iter().map(attempt).collect(),
         exit_code,
         usage: usage.filter(|_| run.state.is_terminal()).map(resource_usage),
-        reason: run_state_reason(run),
+        reason: run_state_reason(run, state),
         reason_code: <&str>::from(&run.reason).to_owned(),
-        priority: i32::from(run.policy.priority),
+        priority: priority.into(),
         params: trigger_params(&run.params),
         cancelling: run.stopping.is_some(),
         losses: run.losses,
@@ -383,7 +397,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         snoozes: run.snoozes,
         // Progress is not stored; the leader fills it in.
         progress: None,
-        queue: run.queue.clone(),
+        queue: queue.cloned(),
         usual_ms: task.usual_ms,
         parent: run.parent().map(run_id),
         children: run.children.map(|children| v1::Children {
@@ -395,6 +409,14 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             lost: children.lost,
         }),
         skipped: run.is_skipped(),
+        call: run.call.as_ref().map(|call| v1::CallDetails {
+            args_preview: String::from_utf8_lossy(call.preview()).into_owned(),
+            args_bytes: call.argument_bytes,
+            key: call.options.key.clone(),
+            group_key: call.options.group_key.clone(),
+            expires_unix_ms: call.options.expires.map(Timestamp::as_millis),
+            cause: run.failure_cause().map(cause_id),
+        }),
         // Leave this empty. The node later adds the upstream runs that this run depends on.
         needs: Vec::new(),
         last_line: match run.state {
@@ -402,6 +424,22 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             _ => String::new(),
         },
     }
+}
+
+/// Formats the id of a cause of failures.
+pub fn cause_id(id: u32) -> String {
+    format!("{id:08x}")
+}
+
+/// Converts a sweep.
+pub fn sweep(sweep: &Sweep) -> v1::Sweep {
+    let change = match sweep.action {
+        SweepAction::Retry => v1::CallChange::Retry,
+        SweepAction::Cancel if sweep.filter.stages == [CallStage::Failed] => v1::CallChange::Dismiss,
+        SweepAction::Cancel => v1::CallChange::Cancel,
+    };
+    let Sweep { number, total, examined, changed, skipped, .. } = *sweep;
+    v1::Sweep { number, change: change.into(), total, examined, changed, skipped, done: sweep.next.is_none() }
 }
 
 /// Returns the last non-blank line of the output. For a failed run, this line usually names the problem.
@@ -415,29 +453,21 @@ fn last_line(output: &[u8]) -> String {
 
 /// Returns the text that explains a run's state. For a ready run, the text is computed here, because the stored record is not updated while
 /// the run waits.
-fn run_state_reason(run: &Run) -> String {
-    if let Some(children) = run.children.filter(|_| run.state == RunState::Expanded && run.reason == RunReason::None) {
-        return children.to_string();
-    }
-    let wanted = sched_core::explain::describe_worker_requirements(run);
-    if run.state.is_ready() && !wanted.is_empty() && run.reason == RunReason::None {
-        return format!("waiting for a worker{wanted}");
-    }
-    if run.state == RunState::Pending(Paused) && run.reason == RunReason::None {
-        return "waiting for its task to be resumed".to_owned();
-    }
-    if matches!(run.state, RunState::Pending(Needing { .. })) {
-        return "waiting for the runs that it needs".to_owned();
-    }
-    if run.state == RunState::Pending(Successor) {
-        return "waiting for an earlier task with the same name".to_owned();
-    }
-    match &run.policy.group {
-        Some(group) if run.state == RunState::Pending(Blocked) && run.reason == RunReason::None => {
+fn run_state_reason(run: &Run, state: RunState) -> String {
+    let wanted = describe_worker_requirements(run);
+    match (state, &run.policy.group) {
+        (RunState::Pending(Needing { .. }), _) => "waiting for the runs that it needs".to_owned(),
+        (RunState::Pending(Successor), _) => format!("waiting for {}", describe_predecessor(run)),
+        _ if run.reason != RunReason::None => run.reason.to_string(),
+        (RunState::Expanded, _) => run.children.unwrap_or_default().to_string(),
+        (RunState::Pending(Ready), _) if !wanted.is_empty() => format!("waiting for a worker{wanted}"),
+        (RunState::Pending(Paused), _) => "waiting for its task to be resumed".to_owned(),
+        (RunState::Pending(Backlog), _) => "waiting in the backlog".to_owned(),
+        (RunState::Pending(Blocked), Some(group)) => {
             let rate = run.policy.rate.map(|rate| format!(" at {rate}")).unwrap_or_default();
             format!("waiting for capacity in group {}{rate}", group.name)
         }
-        _ => run.reason.to_string(),
+        _ => String::new(),
     }
 }
 

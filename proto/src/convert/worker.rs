@@ -11,7 +11,7 @@ use sched_core::limits::{
 };
 use sched_core::run::{ResourceUsage, RunResult, Verdict};
 use sched_core::task::DeliveryGuarantee;
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_core::workers::lease;
 use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, Command, NodeId, RunId, SessionId, TaskId, Timestamp};
@@ -248,6 +248,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         Verdict::Success => (pb::Verdict::Success, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
         Verdict::GiveUp { reason } => (pb::Verdict::GiveUp, reason.as_str(), 0),
+        Verdict::Unfit { reason } => (pb::Verdict::Unfit, reason.as_str(), 0),
         Verdict::Snooze { delay_ms, reason } => (pb::Verdict::Snooze, reason.as_str(), *delay_ms),
         Verdict::Cancelled => (pb::Verdict::Cancelled, "", 0),
         Verdict::Abandoned { reason, stopping: false } => (pb::Verdict::Abandoned, reason.as_str(), 0),
@@ -278,6 +279,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         pb::Verdict::Success => Verdict::Success,
         pb::Verdict::Failure => Verdict::Failure { reason: result.reason },
         pb::Verdict::GiveUp => Verdict::GiveUp { reason: result.reason },
+        pb::Verdict::Unfit => Verdict::Unfit { reason: result.reason },
         pb::Verdict::Snooze => Verdict::Snooze { delay_ms: result.delay_ms, reason: result.reason },
         pb::Verdict::Cancelled => Verdict::Cancelled,
         pb::Verdict::Abandoned => Verdict::Abandoned { reason: result.reason, stopping: false },

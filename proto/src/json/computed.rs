@@ -71,6 +71,7 @@ impl v1::GetRunReply {
         out.add("attempt_list", "The newest attempts, oldest first.", attempts.unwrap_or_default());
         out.add("output_tail", "The end of the output, as text.", String::from_utf8_lossy(&self.output_tail));
         out.add("result", "Its result: the value if it is JSON, otherwise a string.", decode_result(&self.result));
+        out.add_if_some("args", "The arguments of a call, while they are stored.", decode_result(&self.args));
     }
 }
 

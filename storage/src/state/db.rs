@@ -9,7 +9,7 @@ use crate::record::AppliedState;
 use crate::rocks;
 use crate::snapshot::StoredSnapshot;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{ColumnFamily, DB, WriteBatch, WriteOptions};
+use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, WriteBatch, WriteOptions};
 use sched_core::tables::Table;
 use sched_core::tables::codec::{self, Kind};
 use std::path::{Path, PathBuf};
@@ -19,6 +19,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const KEY_APPLIED: &[u8] = b"applied";
 /// Bytes that a write batch needs for its header and the log position, in addition to its changes.
 const BATCH_OVERHEAD: usize = 512;
+/// A table is worth compacting if it has this size, and at least one deletion for every `ENTRIES_PER_DELETION_MAX` entries.
+const COMPACTED_BYTES_MIN: usize = 1 << 20;
+const ENTRIES_PER_DELETION_MAX: u64 = 8;
+/// The level in which RocksDB keeps the oldest files.
+const LAST_LEVEL: i32 = 6;
 
 /// An open database of state tables.
 pub(crate) struct StateDb {
@@ -120,6 +125,30 @@ impl StateDb {
         let cfs: Vec<&&ColumnFamily> = cfs.iter().collect();
         let options = rocksdb::FlushOptions::default();
         self.db()?.flush_cfs_opt(&cfs, &options).map_err(|e| self.convert_error("flush the tables", &e))
+    }
+
+    /// See [`StateStore::compact`](crate::StateStore::compact).
+    pub(super) fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
+        let (db, failed) = (self.db()?, |e| self.convert_error("compact the tables", &e));
+        let mut all = db.live_files().map_err(failed)?;
+        // Go file by file, and begin with the oldest files, whose key ranges are narrow. Each step then needs little extra space.
+        all.sort_by_key(|file| -file.level);
+        for name in Table::ALL.map(Table::name) {
+            let (cf, files) = (self.cf(name)?, || all.iter().filter(|file| file.column_family_name == name));
+            let buffered = db.property_int_value_cf(cf, "rocksdb.num-deletes-active-mem-table").map_err(failed)?;
+            let deletions: u64 = files().map(|file| file.num_deletions).chain(buffered).sum();
+            let is_worth_it = files().map(|file| file.size).sum::<usize>() >= COMPACTED_BYTES_MIN
+                && files().map(|file| file.num_entries).sum::<u64>() <= deletions * ENTRIES_PER_DELETION_MAX;
+            for file in files().take_while(|_| is_worth_it && has_room()) {
+                let mut options = CompactOptions::default();
+                if file.level == LAST_LEVEL && file.num_deletions > 0 {
+                    // A view still needed the deleted records when this file was written.
+                    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+                }
+                db.compact_range_cf_opt(cf, file.start_key.as_ref(), file.end_key.as_ref(), &options);
+            }
+        }
+        Ok(db.live_files().map_err(failed)?.iter().map(|file| file.name.replace('/', "")).collect())
     }
 
     /// Creates a checkpoint in a new folder and returns its log position.

@@ -157,6 +157,12 @@ impl StateStore for RocksState {
         Box::new(LayeredView::new(self.inner.layers.load_full(), ReadScope::Disk))
     }
 
+    fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
+        // Write twice, because views read the database as it was before the last write, and so keep its deleted records alive.
+        self.inner.write_buffers_to_database()?;
+        self.inner.write_buffers_to_database()?.compact(has_room)
+    }
+
     fn nonblocking_view(&self) -> Option<StateView> {
         let writer = &self.inner.writing.lock().0;
         let must_wait = writer.is_flush_in_progress() && self.is_write_buffer_full(writer);

@@ -3,7 +3,7 @@
 use crate::conformance;
 use crate::support::*;
 use sched_core::StorageFault;
-use sched_core::tables::{Changes, Table, View};
+use sched_core::tables::{Change, Changes, Table, View};
 use sched_storage::{AppliedState, DataDir, StateView};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -114,4 +114,21 @@ fn leftover_table_folders_are_removed() {
     let dir = DataDir::open_with(tmp.path(), small_options()).unwrap();
     let _group = dir.open_raft_group(0).unwrap();
     assert!(!state.join("99").exists());
+}
+
+#[test]
+fn compaction_frees_the_space_of_a_few_large_records_if_the_disk_has_room() {
+    let tmp = temp_folder();
+    let (_dir, group) = open(tmp.path()).unwrap();
+    let table = Table::Payloads;
+    let value = Vec::from_iter((0..1 << 14).flat_map(|_| rand::random::<u128>().to_be_bytes()));
+    let puts = (0..8).map(|key| Change::Put { table, key: vec![key], value: value.clone() });
+    group.state.write(puts.collect(), &applied_at(1)).unwrap();
+    let full = group.snapshots.build().unwrap().manifest().total_bytes();
+    let files = group.state.compact(&|| true).unwrap();
+    group.state.write((1..8).map(|key| Change::Delete { table, key: vec![key] }).collect(), &applied_at(2)).unwrap();
+    assert_eq!(group.state.compact(&|| false).unwrap(), files);
+    group.state.compact(&|| true).unwrap();
+    assert!(group.snapshots.build().unwrap().manifest().total_bytes() < full - 6 * value.len() as u64);
+    assert_eq!(group.state.view().get(table, &[0]).unwrap(), Some(value));
 }

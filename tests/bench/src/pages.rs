@@ -50,7 +50,7 @@ const PAGES: [&str; 17] = [
     "/ui/runs?state=failed",
     "/ui/runs?sort=-ran",
     "/ui/workers",
-    "/ui/queues",
+    "/ui/jobs",
     "/ui/timeline",
     "/ui/timeline?q=heartbeat",
     "/ui/cluster",

@@ -5,7 +5,7 @@ use super::workload::CALLS_PREFIX;
 use crate::Node;
 use crate::checker::{Replica, StoredRun, StoredTask};
 use anyhow::{Context, Result};
-use sched_core::run::queue::JOB_LABEL;
+use sched_core::jobs::APP_LABEL;
 use sched_proto::{metadata, v1};
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ async fn tasks(node: &Node) -> Result<BTreeMap<u64, StoredTask>> {
             let spec = task.spec.unwrap_or_default();
             let key = spec.name.unwrap_or_default();
             // The applications check their own jobs.
-            if key.starts_with(CALLS_PREFIX) || spec.labels.contains_key(JOB_LABEL) {
+            if key.starts_with(CALLS_PREFIX) || spec.labels.contains_key(APP_LABEL) {
                 continue;
             }
             // Read the ledger only if an occurrence did not become a run.

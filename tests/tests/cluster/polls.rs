@@ -85,20 +85,7 @@ fn lost_answer_is_repeated_also_by_the_next_leader_and_a_repeated_result_counts_
 fn only_failures_use_tries_and_giving_up_ends_them() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
-        cluster
-            .enqueue(&[
-                "--queue",
-                "q",
-                "--label",
-                "job=add",
-                "--tries",
-                "9",
-                "--retry-delay",
-                "10ms",
-                "--group",
-                "single:1",
-            ])
-            .await?;
+        cluster.enqueue(&["--queue", "q", "--tries", "9", "--retry-delay", "10ms", "--group", "single:1"]).await?;
         for (end, try_number) in [
             (json!({"outcome": "refused"}), 1),
             (json!({"outcome": "stopped"}), 1),
@@ -115,7 +102,6 @@ fn only_failures_use_tries_and_giving_up_ends_them() {
         let run = cluster.json(&["get", "1:1"]).await?;
         ensure!(run["state"] == "FAILED" && run["reason"] == "no such order", "{run}");
         ensure!(run["losses"] == 1, "{run}");
-        ensure!(cluster.cli_ok(&["runs", "-o", "table"]).await?.contains("q/add"));
         ensure!(cluster.cli_ok(&["logs", "1:1"]).await?.contains("last words"));
         Ok(())
     });
@@ -236,33 +222,196 @@ async fn put_app(node: &Node, version: &str, tasks: &Value) -> Result<Response> 
     node.http(("PUT", &format!("/v1/apps/shop/tasks?version={version}")), &[], &tasks.to_string()).await
 }
 
+/// Opens the session of a worker of the application `shop`. The worker is named after its version.
+async fn connect_release(node: &Node, version: &str, queue: &str) -> Result<Poller> {
+    let mut worker = Poller::new(version);
+    worker.identity["labels"] = json!({"app": "shop", "app-namespace": "default", "app-version": version});
+    worker.identity["queues"] = json!([queue]);
+    worker.send(node, &json!({})).await?.json()?;
+    Ok(worker)
+}
+
+async fn post_json(node: &Node, path: &str, body: &str) -> Result<Value> {
+    node.http(("POST", path), &[], body).await?.json()
+}
+
 #[test]
-fn periodic_jobs_change_once_all_workers_have_the_same_version() {
+fn job_changes_once_all_workers_that_know_it_agree() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (old, new, node) = (Poller::new("old"), Poller::new("new"), &cluster.nodes[0]);
+        let node = &cluster.nodes[0];
         cluster.enqueue(&["--name", "shop.by-hand", "--cron", "@yearly", "--sample", "ok"]).await?;
         let before = json!([periodic("shop.a", "@daily"), periodic("shop.b", "@daily"), periodic("shop.c", "@daily")]);
-        let after = json!([periodic("shop.a", "@daily"), periodic("shop.b", "@weekly")]);
+        let after = json!([periodic("shop.a", "@daily"), periodic("shop.b", "@weekly"), periodic("shop.n", "@daily")]);
         for answer in try_join_all((0..20).map(|_| put_app(node, "old", &before))).await? {
             answer.json()?;
         }
         ensure!(cluster.count(&["list"]).await? == 4);
-        old.send(node, &json!({})).await?.json()?;
-        ensure!(put_app(node, "new", &after).await?.json()?["waiting_for"] == json!(["old"]));
+        connect_release(node, "images", "images").await?;
+        ensure!(put_app(node, "images", &json!([])).await?.json()?["dequeued"] == json!([]), "it serves another queue");
+
+        let expect = async |changes: Value| {
+            let mut applied = put_app(node, "new", &after).await?.json()?;
+            applied.as_object_mut().into_iter().for_each(|lists| lists.retain(|_, list| *list != json!([])));
+            ensure!(applied == changes, "{applied}");
+            Ok(())
+        };
+        let (old, new) =
+            (connect_release(node, "old", "periodic").await?, connect_release(node, "new", "periodic").await?);
+        expect(json!({"created": ["shop.n"], "waiting_for": ["old"], "unknown": ["shop.c"]})).await?;
         old.send(node, &json!({"leave": true})).await?.json()?;
-        let applied = put_app(node, "new", &after).await?.json()?;
-        ensure!(
-            applied == json!({"created": [], "updated": ["shop.b"], "dequeued": ["shop.c"], "waiting_for": []}),
-            "{applied}"
-        );
-        new.send(node, &json!({})).await?.json()?;
+        expect(json!({"updated": ["shop.b"], "dequeued": ["shop.c"]})).await?;
+        expect(json!({})).await?;
         ensure!(put_app(node, "old", &before).await?.json()?["waiting_for"] == json!(["new"]));
         let once = json!({"name": "shop.once", "action": {"queue": "q"}});
         for wrong in [once, periodic("other.x", "@daily"), periodic("shop.d", "@daily"), periodic("shop.e", "often")] {
             let answer = put_app(node, "new", &json!([periodic("shop.d", "@daily"), wrong])).await?;
             ensure!(answer.status == 422 && answer.body.contains("[1]."), "{answer:?}");
         }
-        ensure!(put_app(node, "new", &json!([])).await?.json()?["dequeued"] == json!(["shop.a", "shop.b"]));
+
+        // A job that has left the code stays while it has a call or is paused, but its schedule stops.
+        new.send(node, &json!({"leave": true})).await?.json()?;
+        post_json(node, "/v1/calls", r#"[{"job": "shop.a"}]"#).await?;
+        post_json(node, "/v1/tasks/shop.b/pause", "{}").await?;
+        connect_release(node, "empty", "periodic").await?;
+        let applied = put_app(node, "empty", &json!([])).await?.json()?;
+        ensure!(
+            applied["dequeued"] == json!(["shop.c", "shop.n"]) && applied["unknown"] == json!(["shop.a"]),
+            "{applied}"
+        );
+        let kept = newest_definition(node, "shop.a").await?;
+        ensure!(kept["schedule"] == json!({"manual": true}), "{kept}");
+        Ok(())
+    });
+}
+
+async fn newest_definition(node: &Node, task: &str) -> Result<Value> {
+    let list = node.http(("GET", &format!("/v1/tasks/{task}/revisions")), &[], "").await?.json()?;
+    Ok(list["revisions"][0]["document"].clone())
+}
+
+fn send_job_with(policy: &Value) -> Value {
+    json!([{"name": "shop.send", "schedule": {"manual": true}, "action": {"queue": "q"}, "policy": policy}])
+}
+
+#[test]
+fn policy_of_an_operator_outlasts_deployments_until_it_is_unset() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        post_json(node, "/v1/calls", r#"[{"job": "shop.send"}]"#).await?;
+        // A step without a version is an operator's.
+        for (version, policy, expected) in [
+            (None, json!({"rate": "1/s"}), json!({"rate": "1/s"})),
+            (Some("1"), json!({"tries": 3, "group": "g:2"}), json!({"rate": "1/s", "tries": 3, "group": "g:2"})),
+            (Some("2"), json!({"rate": "9/s", "tries": 4}), json!({"rate": "1/s", "tries": 4})),
+            (None, json!({"rate": null}), json!({"rate": "9/s", "tries": 4})),
+            (Some("3"), json!({"tries": 5}), json!({"tries": 5})),
+        ] {
+            match version {
+                Some(version) => put_app(node, version, &send_job_with(&policy)).await?.json()?,
+                None => node
+                    .http(("PATCH", "/v1/tasks/shop.send"), &[], &json!({"policy": policy}).to_string())
+                    .await?
+                    .json()?,
+            };
+            let stored = newest_definition(node, "shop.send").await?;
+            ensure!(stored["policy"] == expected, "{policy}: {stored}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn calls_are_stored_once_and_verbatim_or_not_at_all() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let of_size = |bytes: usize| json!({"job": "shop.send", "args": "x".repeat(bytes - 2)});
+        for (wrong, field) in [
+            (of_size((1 << 20) + 1), "[1].args"),
+            (json!({"job": "send"}), "[1].job"),
+            (json!({"job": "shop.send", "priority": 256}), "[1].priority"),
+            (json!({"job": "shop.send", "delay": "2h", "expires": "1h", "request_id": "r"}), "[1].expires"),
+        ] {
+            let answer = node.http(("POST", "/v1/calls"), &[], &json!([of_size(9), wrong]).to_string()).await?;
+            ensure!(answer.status == 422 && answer.body.contains(field), "{answer:?}");
+        }
+        let args = r#""args":{"b": 18446744073709551616123, "a": 1.10}"#;
+        let body = format!(r#"[{{"job": "shop.send", "request_id": "r", {args}}}, {{"job": "shop.send"}}]"#);
+        for (key, second) in [("a", "1:1"), ("a", "1:1"), ("b", "1:3")] {
+            let answer = node.http(("POST", "/v1/calls"), &[&format!("idempotency-key: {key}")], &body).await?;
+            ensure!(answer.json()?["runs"] == json!(["1:2", second]), "{answer:?}");
+        }
+        let run = node.http(("GET", "/v1/runs/1:2"), &[], "").await?;
+        ensure!(run.json()?["name"] == "shop.send" && run.body.contains(args), "{run:?}");
+        let largest = [0, 0, 0, 500].map(|less| of_size((1 << 20) - less));
+        post_json(node, "/v1/calls", &json!(largest).to_string()).await?;
+        ensure!(
+            node.http(("GET", "/v1/runs/1:4"), &[], "").await?.json()?["args"] == largest[0]["args"],
+            "other arguments"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn verbs_for_many_runs_reach_the_calls_of_a_job() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let worker = connect_release(node, "1", "q").await?;
+        put_app(node, "1", &send_job_with(&json!({"tries": 1}))).await?.json()?;
+        for reason in ["AError in send", "BError in send", "CError in send", "DError in send"] {
+            post_json(node, "/v1/calls", r#"[{"job": "shop.send"}]"#).await?;
+            worker.report(node, &worker.take(node).await?, json!({"outcome": "failed", "reason": reason})).await?;
+        }
+        worker.send(node, &json!({"leave": true})).await?.json()?;
+        for (path, field, count) in [
+            ("tasks/shop.send/calls/cancel", "changed", 0),
+            ("tasks/shop.send/calls/retry?error=AError", "changed", 1),
+            ("tasks/shop.send/calls/dismiss?error=BError", "changed", 1),
+            ("runs/retry?task=shop.send&error=CError", "done", 1),
+            ("queues/q/retry", "jobs", 1),
+            ("tasks/shop.send/calls/cancel", "changed", 3),
+        ] {
+            let answer = post_json(node, &format!("/v1/{path}"), "").await?;
+            ensure!(answer[field] == count, "{path}: {answer}");
+        }
+        ensure!(node.http(("DELETE", "/v1/tasks/shop.send/history"), &[], "").await?.json()?["runs"] == 4);
+        Ok(())
+    });
+}
+
+#[test]
+fn large_values_pass_and_a_pause_recalls_prefetched_calls() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let mut worker = connect_release(node, "1", "own").await?;
+        put_app(node, "1", &send_job_with(&json!({}))).await?.json()?;
+        let call = |args: &str| json!({"job": "shop.send", "queue": "own", "args": args});
+        let largest = "x".repeat((1 << 20) - 2);
+        for (run, excess) in [("1:1", ""), ("1:2", "x")] {
+            post_json(node, "/v1/calls", &json!([call(&largest)]).to_string()).await?;
+            let job = worker.take(node).await?;
+            ensure!(job["payload"] == largest && job["queue"] == "own", "other arguments or another queue");
+            worker.report(node, &job, json!({"outcome": "finished", "result": largest.clone() + excess})).await?;
+            let result = node.http(("GET", &format!("/v1/runs/{run}")), &[], "").await?.json()?["result"].take();
+            ensure!(if excess.is_empty() { result == largest } else { result["$unstored"].is_string() }, "{run}");
+        }
+
+        (worker.identity["slots"], worker.identity["prefetch"]) = (1.into(), 2.into());
+        worker.send(node, &json!({})).await?.json()?;
+        post_json(node, "/v1/calls", &json!([call("a"), call("b"), call("c")]).to_string()).await?;
+        let [started, prefetched, on_its_way] = eventually("three offers", EVENT_TIMEOUT, async || {
+            let answer = worker.send(node, &json!({})).await?.json()?;
+            ensure!(!answer["start"][2].is_null(), "{answer}");
+            Ok([0, 1, 2].map(|index| answer["start"][index]["attempt"].clone()))
+        })
+        .await?;
+        post_json(node, "/v1/tasks/shop.send/pause", "{}").await?;
+        // Another value of `prefetch` opens a new connection, which must find the recalls in the tables.
+        for prefetch in [2, 3] {
+            let held = json!({"prefetch": prefetch, "running": [{"attempt": started}, {"attempt": prefetched}]});
+            ensure!(worker.wait_for(node, "stop", held.clone()).await? == on_its_way);
+            ensure!(worker.wait_for(node, "recall", held).await? == prefetched);
+        }
         Ok(())
     });
 }

@@ -105,16 +105,18 @@ fn labels_of_a_worker_that_may_not_submit_do_not_hold_back_an_application() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let images = token(cluster, "worker", |request| request.queues = allow_list(&["q"])).await?;
         let claim = pb::Hello {
-            labels: [("app", "bank"), ("app-version", "old")]
+            labels: [("app", "bank"), ("app-namespace", "default"), ("app-version", "old")]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .into(),
             ..hello_of_program("images", 1)
         };
         let _worker = FakeWorker::open_session(&cluster.nodes[0], &images, claim).await?;
-        let tasks = json!([{"name": "bank.close", "schedule": {"cron": "@yearly"}, "action": {"queue": "bank"}}]);
-        let target = ("PUT", "/v1/apps/bank/tasks?version=new");
-        let reply = call(cluster, cluster.keys.admin(), target, &tasks).await?.json()?;
-        ensure!(reply["created"] == json!(["bank.close"]), "{reply}");
+        for (version, cron, change) in [("old", "@yearly", "created"), ("new", "@monthly", "updated")] {
+            let tasks = json!([{"name": "bank.close", "schedule": {"cron": cron}, "action": {"queue": "bank"}}]);
+            let path = format!("/v1/apps/bank/tasks?version={version}");
+            let reply = call(cluster, cluster.keys.admin(), ("PUT", &path), &tasks).await?.json()?;
+            ensure!(reply[change] == json!(["bank.close"]), "{reply}");
+        }
         Ok(())
     });
 }
@@ -203,10 +205,8 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
         eventually("the owner is back", EVENT_TIMEOUT, restart).await?;
 
         // No token can be the worker of a node, which makes the backups.
-        let of_node = pb::Hello {
-            queues: vec![sched_core::workers::session::NODE_QUEUE.to_owned()],
-            ..hello_of_program("n9.node", 3)
-        };
+        let of_node =
+            pb::Hello { queues: vec![sched_core::run::queue::NODE_QUEUE.to_owned()], ..hello_of_program("n9.node", 3) };
         let thief = FakeWorker::open_session(node, &greater, hello_of_program("n9.node", 4)).await?;
         thief.start_heartbeats();
         FakeWorker::open_session(node, cluster.keys.admin(), of_node).await.map(drop)

@@ -26,8 +26,8 @@ use serde::de::DeserializeOwned;
 /// that reads the field from the HTTP request.
 macro_rules! call {
     (
-        $method:ident $path:literal $request:ident $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
-        $summary:literal
+        $method:ident $path:tt $request:ident $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
+        $summary:expr
     ) => {
         super::call::PlainRoute::<sched_proto::v1::$request>::new(axum::http::Method::$method, $path, $summary)
         $($(.$source(super::call::Field {

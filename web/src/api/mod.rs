@@ -8,6 +8,7 @@ mod access;
 mod alerts;
 mod call;
 mod cluster;
+mod jobs;
 mod key;
 mod openapi;
 mod output;

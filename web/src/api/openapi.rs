@@ -132,12 +132,15 @@ fn make_nullable(mut schema: Value) -> Value {
     if let Some(Value::Array(words)) = schema.get_mut("enum") {
         words.push(Value::Null);
     }
-    schema["type"] = json!([schema["type"], "null"]);
+    if let Some(kind) = schema.get_mut("type") {
+        *kind = json!([kind, "null"]);
+    }
     schema
 }
 
 fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
     let mut task = || generator.subschema_for::<Document>().to_value();
+    let list = |item: Value| json!({ "type": "array", "items": item, "minItems": 1, "maxItems": 1000 });
     Some(match route.body {
         BodyKind::Nothing => return None,
         BodyKind::Task => task(),
@@ -146,7 +149,7 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             "description": "Changed fields of the TaskDocument; null removes a field",
             "additionalProperties": true,
         }),
-        BodyKind::Tasks => json!({ "type": "array", "items": task(), "minItems": 1, "maxItems": 1000 }),
+        BodyKind::Tasks => list(task()),
         BodyKind::TaskSet => json!({ "type": "array", "items": task(), "maxItems": 1000 }),
         BodyKind::Settings => json!({
             "type": "object",
@@ -155,15 +158,16 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
                 { "type": "array", "items": { "type": "string" } },
             ] },
         }),
-        BodyKind::Fields | BodyKind::Unparsed => {
+        BodyKind::Fields | BodyKind::Unparsed | BodyKind::UnparsedList => {
             let properties =
                 route.fields.fields.iter().map(|(name, field)| (name.clone(), make_nullable(field.clone())));
-            json!({
+            let object = json!({
                 "type": "object",
                 "properties": properties.collect::<Map<_, _>>(),
                 "required": route.fields.required,
                 "additionalProperties": false,
-            })
+            });
+            if matches!(route.body, BodyKind::UnparsedList) { list(object) } else { object }
         }
     })
 }

@@ -7,7 +7,6 @@ use crate::problem::Problem;
 use axum::body::Bytes;
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
-use sched_core::run::queue::storable_result;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::text::truncate_for_message;
 use sched_core::workers::lease::stop_and_kill_timeouts;
@@ -22,7 +21,7 @@ use sched_proto::show::decode_result;
 use sched_proto::v1::FailureKind;
 use sched_proto::worker as pb;
 use schemars::JsonSchema;
-use serde::de::IgnoredAny;
+use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
@@ -93,7 +92,7 @@ struct EndedAttempt {
     outcome: Outcome,
     /// Human-readable explanation of the outcome.
     reason: Option<Text>,
-    /// The attempt's result as JSON; at most 16 KiB.
+    /// The attempt's result as JSON; at most 1 MiB for a call, and 16 KiB for other runs.
     #[schemars(with = "Option<Value>")]
     result: Option<IgnoredAny>,
     /// The JSON bytes of `result`, exactly as the worker sent them.
@@ -122,6 +121,7 @@ enum Outcome {
     Stopped,
     Crashed,
     Refused,
+    Unfit,
 }
 
 // A string that tolerates invalid Unicode. With a plain `String`, output that was cut within a surrogate pair would fail the worker's whole
@@ -166,6 +166,8 @@ struct PollAnswer {
     start: Vec<AttemptToStart>,
     /// Attempts that the worker must stop and then report as ended.
     stop: Vec<String>,
+    /// Attempts that the worker must report as refused if they have not started. Those that have started go on.
+    recall: Vec<String>,
     /// Attempts whose end the cluster has recorded, so the worker can forget them.
     recorded: Vec<String>,
     /// Running attempts whose output the worker should include in its next request.
@@ -186,7 +188,7 @@ struct AttemptToStart {
     name: Option<String>,
     /// The queue that the run comes from.
     queue: String,
-    /// The task's payload, if it is valid JSON.
+    /// The task's payload or the call's arguments, if they are valid JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Value>")]
     payload: Option<String>,
@@ -309,6 +311,7 @@ impl EndedAttempt {
             Outcome::Finished => pb::Verdict::Success,
             Outcome::Failed if self.retry == Some(false) => pb::Verdict::GiveUp,
             Outcome::Failed => pb::Verdict::Failure,
+            Outcome::Unfit => pb::Verdict::Unfit,
             Outcome::Snoozed => pb::Verdict::Snooze,
             Outcome::Stopped => pb::Verdict::Stopped,
             Outcome::Crashed => pb::Verdict::Abandoned,
@@ -320,7 +323,7 @@ impl EndedAttempt {
             delay_ms: self.delay.map_or(0, |delay| delay.ms),
             started_at_ms: self.started_at_ms.unwrap_or(ended_at_ms),
             ended_at_ms,
-            result: storable_result(self.raw_result).into(),
+            result: self.raw_result.into(),
             ..pb::Result::default()
         };
         request.outputs.extend(output_tail(self.attempt, self.output, self.output_size));
@@ -339,13 +342,14 @@ fn output_tail(attempt: AttemptName, output: Option<Text>, size: Option<u64>) ->
 
 impl PollAnswer {
     fn into_json(self) -> String {
-        let Self { start, stop, recorded, send_output } = self;
+        let Self { start, stop, recall, recorded, send_output } = self;
         let write = |mut attempt: AttemptToStart| {
             let payload = attempt.payload.take();
             raw_json::write_with_member(&attempt, "payload", payload.as_deref())
         };
         let start = format!("[{}]", Vec::from_iter(start.into_iter().map(write)).join(","));
-        let others = BTreeMap::from([("stop", stop), ("recorded", recorded), ("send_output", send_output)]);
+        let others =
+            BTreeMap::from([("stop", stop), ("recall", recall), ("recorded", recorded), ("send_output", send_output)]);
         raw_json::write_with_member(&others, "start", Some(&start))
     }
 
@@ -356,6 +360,7 @@ impl PollAnswer {
         Ok(Self {
             start: reply.start.into_iter().map(AttemptToStart::from_message).collect::<Result<_, _>>()?,
             stop: names(&reply.stop)?,
+            recall: names(&reply.recall)?,
             recorded: names(&reply.recorded)?,
             send_output: names(&reply.send_output)?,
         })
@@ -371,7 +376,7 @@ impl AttemptToStart {
         };
         // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as Base64. That is intended, because
         // embedding such JSON could make the whole response unreadable for the worker.
-        let is_json = serde_json::from_slice::<Value>(&action.payload).is_ok();
+        let is_json = serde_json::from_slice::<CheckedJson>(&action.payload).is_ok();
         let payload = is_json.then(|| String::from_utf8_lossy(action.payload.trim_ascii()).into_owned());
         let is_binary = payload.is_none() && !action.payload.is_empty();
         let timeouts =
@@ -397,5 +402,60 @@ impl AttemptToStart {
             last_result: decode_result(&job.last_result),
             traceparent: job.trace.map(|trace| trace.to_string()),
         })
+    }
+}
+
+/// Accepts the same JSON as [`Value`], but builds no tree. [`IgnoredAny`] would check neither the depth, nor strings and numbers.
+struct CheckedJson;
+
+impl<'de> Deserialize<'de> for CheckedJson {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self)
+    }
+}
+
+macro_rules! accept {
+    ($($visit:ident($($value:ty)?)),*) => {
+        $(fn $visit<E>(self $(, _: $value)?) -> Result<Self, E> { Ok(self) })*
+    };
+}
+
+impl<'de> Visitor<'de> for CheckedJson {
+    type Value = Self;
+
+    accept!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
+        while items.next_element::<Self>()?.is_some() {}
+        Ok(self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self, A::Error> {
+        while members.next_entry::<Self, Self>()?.is_some() {}
+        Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn payload_counts_as_json_only_if_every_worker_can_read_it() {
+        let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+        for (payload, is_json) in [
+            (r#"{"b": [null, true, -1, 1.5, "\n"], "a": 18446744073709551616}"#, true),
+            (nested(100).as_str(), true),
+            (nested(200).as_str(), false),
+            (r#""\ud83d""#, false),
+            ("1,2", false),
+            ("", false),
+        ] {
+            assert_eq!(serde_json::from_str::<CheckedJson>(payload).is_ok(), is_json, "{payload}");
+        }
     }
 }

@@ -6,14 +6,14 @@ use sched_proto::v1;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/queues" ListQueuesRequest { namespace: query }, "Lists the queues that have jobs or workers")
+        call!(GET "/queues" ListQueuesRequest { namespace: query }, "Lists the queues that have work or workers")
             .pages("queues"),
         call!(POST "/queues/{queue}/retry" SettleQueueRequest { queue: path, namespace: namespace },
-            "Retries all failed jobs of a queue")
+            "Retries all failed calls and tasks of a queue")
         .request(|_| Ok(v1::SettleQueueRequest { retry: true, ..Default::default() }))
         .document(),
         call!(POST "/queues/{queue}/dismiss" SettleQueueRequest { queue: path, namespace: namespace },
-            "Dismisses all failed jobs of a queue; their runs are kept")
+            "Dismisses all failed calls and tasks of a queue; their runs are kept")
         .document(),
     ]
 }

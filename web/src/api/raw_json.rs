@@ -41,6 +41,17 @@ pub(super) fn write_with_member(fields: &impl Serialize, name: &str, value: Opti
     }
 }
 
+/// Returns a copy of a serialized struct in which `name` is the last member, and has the raw `value`.
+pub(super) fn set_member(object: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
+    let (name, parts) = (format!("\"{name}\""), Vec::from_iter(elements(object)));
+    let mut pieces: Vec<&[u8]> = vec![b"{"];
+    for [key, value] in parts.as_chunks().0.iter().filter(|[key, _]| *key != name.as_bytes()) {
+        pieces.extend([*key, b":", value, b","]);
+    }
+    pieces.extend([name.as_bytes(), b":", value, b"}"]);
+    pieces.concat()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -53,6 +64,10 @@ mod tests {
             assert_eq!(member(object.as_bytes(), "y"), None);
             let written = write_with_member(&serde_json::json!({"a": 1}), "x", Some(value));
             assert_eq!(written, format!(r#"{{"x":{value},"a":1}}"#));
+            for before in [r#"{"x":null,"a":1}"#, r#"{"a":1}"#] {
+                let expected = format!(r#"{{"a":1,"x":{value}}}"#);
+                assert_eq!(set_member(before.as_bytes(), "x", value.as_bytes()), expected.as_bytes());
+            }
         }
     }
 }

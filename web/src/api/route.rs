@@ -37,7 +37,7 @@ const PARSED_VALUE_BYTES_MAX: usize = 320;
 const INLINE_PARSE_BYTES_MAX: usize = 4096;
 /// Like [`INLINE_PARSE_BYTES_MAX`], but for a body that is deserialized directly into a struct. That is much faster, so the limit is
 /// higher.
-const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
+pub(super) const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, Problem>;
 /// Produces the response to a parsed request.
@@ -94,6 +94,8 @@ pub(super) enum BodyKind {
     Fields,
     /// A JSON object that the handler parses itself. No memory is reserved for parsing, because the resulting struct has a bounded size.
     Unparsed,
+    /// A list of 1 to 1000 such objects.
+    UnparsedList,
     /// One task document.
     Task,
     /// A list of task documents.
@@ -244,7 +246,7 @@ impl Route {
             parts,
             memory: None,
         };
-        if matches!(self.body, BodyKind::Unparsed) {
+        if matches!(self.body, BodyKind::Unparsed | BodyKind::UnparsedList) {
             input.unparsed = read_body(&input.parts, body).await?.into();
         } else if !(matches!(self.body, BodyKind::Nothing) && body.is_end_stream()) {
             let bytes = read_body(&input.parts, body).await?;
@@ -280,7 +282,7 @@ fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
 /// Reads a request body. The node's server limits how long this may take and how much memory it may use.
 async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     let too_large = || {
-        let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send the tasks in several requests");
+        let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send several requests");
         Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
     };
     let length = parts.headers.get(header::CONTENT_LENGTH);
@@ -434,7 +436,7 @@ impl ParsedRequest {
         let object = || parse_json_object(&self.parts, bytes);
         match self.route.body {
             BodyKind::Nothing if is_empty => {}
-            BodyKind::Unparsed => {}
+            BodyKind::Unparsed | BodyKind::UnparsedList => {}
             BodyKind::Nothing => return Err(Problem::malformed("body", "this request has no body")),
             // Treat an empty body as `{}`, so that a client that sets no fields can omit the body.
             BodyKind::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
@@ -458,7 +460,7 @@ impl ParsedRequest {
         self.route.fields.deserialize(&self.fields)
     }
 
-    /// Parses a body of the kind [`BodyKind::Unparsed`].
+    /// Parses a body of the kind [`BodyKind::Unparsed`] or [`BodyKind::UnparsedList`].
     pub(super) async fn take_body<T: Send + 'static>(
         &self,
         parse: fn(&[u8]) -> Result<T, sched_document::ParseError>,

@@ -1,8 +1,9 @@
 //! HTTP routes for runs.
 
 use super::call::{PlainRoute, call};
-use super::response::{Page, json_response};
-use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
+use super::raw_json;
+use super::response::{Page, encoded_json_response};
+use super::route::{HandlerResult, INLINE_STRUCT_BYTES_MAX, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
 use super::wait::WaitQuery;
 use crate::problem::Problem;
 use sched_document::request::{ListRuns, ResolveLostRun};
@@ -10,6 +11,7 @@ use sched_proto::v1::wait_request::Subject;
 use sched_proto::v1::{self, explain_request};
 use schemars::JsonSchema;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -58,7 +60,20 @@ fn list_request(input: &ParsedRequest, mut filter: ListRuns) -> Result<v1::ListR
 async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     let run = input.path_run()?;
     wait.until_ended(input, Subject::Run(run)).await?;
-    Ok(json_response(&input.call_grpc(v1::GetRunRequest { run: Some(run) }).await?))
+    let reply = input.call_grpc(v1::GetRunRequest { run: Some(run) }).await?;
+    let is_small = reply.args.len() + reply.result.len() <= INLINE_STRUCT_BYTES_MAX;
+    Ok(encoded_json_response(if is_small { write_run(reply) } else { input.offload(|| write_run(reply)).await? }))
+}
+
+/// Serializes a run. Its arguments and its result keep their bytes if they are JSON.
+fn write_run(mut reply: v1::GetRunReply) -> Vec<u8> {
+    let verbatim = [("args", &mut reply.args), ("result", &mut reply.result)].map(|(name, bytes)| {
+        let is_json = str::from_utf8(bytes).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
+        is_json.then(|| (name, std::mem::take(bytes)))
+    });
+    // All keys are strings, so serializing cannot fail.
+    let object = serde_json::to_vec(&reply).unwrap_or_default();
+    verbatim.into_iter().flatten().fold(object, |object, (name, value)| raw_json::set_member(&object, name, &value))
 }
 
 /// Result of retrying or cancelling all runs that match a filter.

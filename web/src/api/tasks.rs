@@ -12,12 +12,12 @@ use crate::problem::Problem;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use sched_core::ids::TaskRef;
+use sched_core::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::task::{PolicySpec, ScheduleKind};
-use sched_core::workers::session::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::{Rejection, Timestamp};
 use sched_document::request::{Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause, Time};
 use sched_document::view::{AppliedTaskView, OccurrenceView, RevisionView, TaskDetails, list_occurrences_newest_first};
-use sched_document::{Context, Document, ScheduleExplanation, Task};
+use sched_document::{Context, Document, ScheduleExplanation, Task, field, name};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::show::{decode_task_spec, format_run_id};
@@ -55,7 +55,7 @@ pub(super) fn routes() -> Vec<Route> {
         .with_body_kind(BodyKind::Task)
         .with_preconditions(),
         route!(PUT "/apps/{app}/tasks" [ApplyApp] put_app_tasks(query: AppVersion) => v1::ApplyAppReply,
-            "Replaces the recurring tasks of an application, once all its workers have this version")
+            "Publishes the jobs of one version of an application")
         .with_namespace_parameter(NAMESPACE_OF_NAMES)
         .with_body_kind(BodyKind::TaskSet),
         route!(PATCH "/tasks/{task}" [Apply] patch => AppliedTaskView,
@@ -122,18 +122,14 @@ async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
 }
 
 /// Validates and returns the tasks in the request body. If any task document is invalid, the whole request is rejected.
-async fn read_tasks(input: &ParsedRequest) -> Result<Vec<Task>, Problem> {
-    let documents = input.take_documents();
+async fn read_tasks(input: &ParsedRequest, documents: Vec<Document>) -> Result<Vec<Task>, Problem> {
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!("has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}", documents.len());
         return Err(Rejection::invalid("body", problem).into());
     }
     let mut tasks = Vec::with_capacity(documents.len());
     for (index, document) in documents.into_iter().enumerate() {
-        tasks.push(check_document(input, document).await?.map_err(|reject| match reject {
-            Rejection::Invalid { field, problem } => Rejection::invalid(format!("[{index}].{field}"), problem),
-            reject => reject,
-        })?);
+        tasks.push(check_document(input, document).await?.map_err(|reject| reject.at_index(index))?);
     }
     Ok(tasks)
 }
@@ -181,16 +177,17 @@ impl SubmitQuery {
 async fn submit(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
     let mut task = read_task(input).await?;
     query.apply_to(std::slice::from_mut(&mut task))?;
-    // Do not compute warnings for one-shot queue jobs, because job libraries submit such jobs at a high rate and nobody reads the warnings.
-    let is_job = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
+    // Do not compute warnings for one-shot tasks in a queue, because programs submit them at a high rate and nobody reads the warnings.
+    let is_bulk = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
         && task.spec.action.queue.as_ref().is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
-    let reply =
-        input.call_grpc(v1::SubmitRequest { advise: !is_job, ..build_submit_request(&task, &input.key, None) }).await?;
+    let reply = input
+        .call_grpc(v1::SubmitRequest { advise: !is_bulk, ..build_submit_request(&task, &input.key, None) })
+        .await?;
     Ok(created_response(format!("tasks/{}", reply.id), &reply))
 }
 
 async fn submit_batch(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
-    let mut tasks = read_tasks(input).await?;
+    let mut tasks = read_tasks(input, input.take_documents()).await?;
     query.apply_to(&mut tasks)?;
     let numbered = tasks.iter().enumerate();
     let items = numbered.map(|(index, task)| build_submit_request(task, &input.key, Some(index))).collect();
@@ -244,11 +241,18 @@ struct AppVersion {
 }
 
 async fn put_app_tasks(input: &ParsedRequest, AppVersion { version }: AppVersion) -> HandlerResult {
+    // Mark the jobs before they are validated, because only a job may have a rate without a group.
+    let mut documents = input.take_documents();
+    for document in &mut documents {
+        if let Some(job) = field(name::ACTION_JOB).filter(|_| document.has(name::ACTION_QUEUE)) {
+            document.set(job, vec!["true".to_owned()]);
+        }
+    }
     let request = v1::ApplyAppRequest {
         namespace: input.namespace().to_owned(),
         app: input.subject.clone(),
         version,
-        tasks: read_tasks(input).await?.iter().map(Task::to_message).collect(),
+        tasks: read_tasks(input, documents).await?.iter().map(Task::to_message).collect(),
     };
     Ok(json_response(&input.call_grpc(request).await?))
 }

@@ -324,9 +324,9 @@ function page() {
 
   // ---- keyboard shortcuts ----
 
-  const pages = { n: 'now', t: 'tasks', r: 'runs', q: 'queues', l: 'timeline', w: 'workers', c: 'cluster' };
+  const pages = { n: 'now', t: 'tasks', r: 'runs', j: 'jobs', l: 'timeline', w: 'workers', c: 'cluster' };
   const help = [
-    ['/', 'find'], ['g then n t r q l w c', 'Now, Tasks, Runs, Queues, Timeline, Workers, Cluster'], ['j k', 'next and previous row'],
+    ['/', 'find'], ['g then n t r j l w c', 'Now, Tasks, Runs, Jobs, Timeline, Workers, Cluster'], ['j k', 'next and previous row'],
     ['x', 'select the row'], ['Enter', 'open it'], ['o', 'its output'], ['r', 'retry'], ['.', 'pause updates'], ['?', 'this help'],
   ];
   let isGoing = false;

@@ -32,7 +32,7 @@ use components::request::{self, DashboardState, PageRequest, read_form};
 use components::session::{self, CsrfToken, redirect};
 use components::{assets, output};
 use pages::{
-    actions, channels, cluster, edit, find, live, now, queues, run, runs, sign_on, task, tasks, timeline, trigger,
+    actions, channels, cluster, edit, find, jobs, live, now, run, runs, sign_on, task, tasks, timeline, trigger,
     workers,
 };
 use sched_proto::v1::FailureKind;
@@ -176,7 +176,7 @@ async fn render(request: &PageRequest) -> Result<Arc<PageContent>, Problem> {
         ["tasks", task] => task::show(request, task).await,
         ["runs"] => runs::show(request).await,
         ["runs", run] => run::show(request, run).await,
-        ["queues"] => queues::show(request).await,
+        ["jobs"] => jobs::show(request).await,
         ["workers"] => workers::show(request).await,
         ["timeline"] => timeline::show(request).await,
         ["cluster"] => cluster::show(request).await,

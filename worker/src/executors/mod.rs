@@ -178,7 +178,7 @@ impl Executor for Executors {
     }
 }
 
-/// Executes the tasks of the queue [`NODE_QUEUE`](sched_core::workers::session::NODE_QUEUE).
+/// Executes the tasks of the queue [`NODE_QUEUE`](sched_core::run::queue::NODE_QUEUE).
 #[derive(Clone)]
 pub struct NodeQueueExecutor(pub Arc<dyn Executor>);
 

@@ -4,7 +4,7 @@ use crate::tests::{RunnerHarness, expect_failure, failure, job, read_http_reques
 use crate::wire;
 use futures::FutureExt;
 use sched_core::run::{RunResult, Verdict};
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_proto::action::Action;
 use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

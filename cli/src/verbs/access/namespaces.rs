@@ -95,6 +95,11 @@ fn apply_flags(args: &SetNamespace, old: v1::NamespaceRules) -> Result<v1::Names
         mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?.unwrap_or(old.mail_domains),
         tasks_max: parse_limit("--tasks-max", args.tasks_max.as_deref())?.unwrap_or(old.tasks_max),
         running_max: parse_limit("--running-max", args.running_max.as_deref())?.unwrap_or(old.running_max),
+        backlog_bytes_max: match args.backlog_max.as_deref() {
+            None => old.backlog_bytes_max,
+            Some("default") => None,
+            Some(text) => Some(sched_document::parse_size(text).map_err(CliError::usage_of("--backlog-max"))?),
+        },
         notify: match &args.notify[..] {
             [] => old.notify,
             [word] if word == sched_core::alerts::channel::NO_CHANNEL => Vec::new(),

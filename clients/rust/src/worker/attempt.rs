@@ -4,6 +4,7 @@ use super::job::{AttemptOutput, HandlerResult, Job};
 use super::stop::{StopCause, StopRequester, StopUrgency};
 use crate::clock;
 use futures::future::BoxFuture;
+use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::queue::storable_result;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
@@ -117,7 +118,7 @@ async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> St
 /// verdict depends on why the attempt was stopped (`cause`).
 fn decide_verdict(returned: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let verdict = match returned {
-        Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result)),
+        Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result, RESULT_BYTES_MAX)),
         Some(HandlerResult::Failed(reason)) => Verdict::Failure { reason },
         Some(HandlerResult::GiveUp(reason)) => Verdict::GiveUp { reason },
         Some(HandlerResult::Snooze { delay, reason }) => {

@@ -5,7 +5,7 @@ use super::stop::{StopCause, StopSignal, StopUrgency};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_core::{AttemptToken, RunId, Timestamp};
 use sched_proto::action::WorkerAction;
 use sched_proto::worker as pb;

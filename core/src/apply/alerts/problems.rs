@@ -158,7 +158,11 @@ impl ApplyContext<'_> {
 
     /// Opens a problem. If the problem is already open, replaces its report. The closure `report` builds the new report. Its argument is
     /// the number of times that the problem has been reported, including this time.
-    fn open_problem(&mut self, id: ProblemId, report: impl FnOnce(u64) -> Report) -> Result<(), StorageFault> {
+    pub(crate) fn open_problem(
+        &mut self,
+        id: ProblemId,
+        report: impl FnOnce(u64) -> Report,
+    ) -> Result<(), StorageFault> {
         let Some(mut problem) = Problem::read(&self.staged, &id)? else {
             self.meta.problems[id.kind as usize] += 1;
             return self.announce_problem(Problem::new(id, report(1), self.now()));

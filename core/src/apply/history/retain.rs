@@ -28,23 +28,29 @@ pub(crate) fn apply_retention(
     oldest: &[TaskId],
     requests_until: Timestamp,
 ) -> Result<Reply, HandlerError> {
-    let mut count = 0;
+    let (mut count, mut has_expired_calls) = (0, false);
     let ended_max = Config::read(&ctx.staged)?.ended_tasks_max();
     for (position, id) in expired.iter().chain(oldest).enumerate().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_command_change_limit_reached() {
             break;
         }
         let too_many = position >= expired.len() && ctx.meta.ended_tasks > ended_max;
-        count += u64::from(prune_task(ctx, *id, too_many)?);
+        count += u64::from(prune_task(ctx, *id, too_many, &mut has_expired_calls)?);
     }
-    let is_cut = ctx.is_command_change_limit_reached();
+    let is_cut = has_expired_calls || ctx.is_command_change_limit_reached();
     count += ctx.prune_expired_tokens()? + ctx.prune_audit_log()? + ctx.prune_start_logs()?;
     let (dropped, more) = prune_stored_replies(ctx, requests_until.min(ctx.now()))?;
     Ok(Reply::Count { count: count + dropped, more: more || is_cut })
 }
 
-/// Deletes a task's expired runs, or the whole task if it has expired. Returns whether anything has changed.
-fn prune_task(ctx: &mut ApplyContext<'_>, id: TaskId, too_many: bool) -> Result<bool, HandlerError> {
+/// Deletes a task's expired runs, or the whole task if it has expired. Returns whether anything has changed. Sets
+/// `has_expired_calls` if the task has more expired calls than one step deletes.
+fn prune_task(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    too_many: bool,
+    has_expired_calls: &mut bool,
+) -> Result<bool, HandlerError> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
@@ -56,6 +62,7 @@ fn prune_task(ctx: &mut ApplyContext<'_>, id: TaskId, too_many: bool) -> Result<
     for outcome in OUTCOMES {
         expire_runs(ctx, id, &mut status, outcome)?;
     }
+    *has_expired_calls |= ctx.expire_calls(id, &mut status)?;
     if status == old {
         return Ok(false);
     }

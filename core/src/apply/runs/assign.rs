@@ -49,16 +49,15 @@ pub(crate) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result
     Ok(Reply::Assigned(tokens))
 }
 
-/// Assigns the first run of a task that was submitted by the previous command in this log entry. If that `Submit` was a duplicate or was
-/// rejected, nothing is assigned.
+/// Assigns the run that the previous command in this log entry has created. If that command was rejected, nothing is assigned.
 pub(crate) fn assign_run_of_submitted_task(
     ctx: &mut ApplyContext<'_>,
     session: SessionId,
 ) -> Result<Reply, HandlerError> {
-    let Some(task) = ctx.submitted else {
+    let Some(run) = ctx.submitted else {
         return Ok(Reply::Assigned(vec![None]));
     };
-    let run = RunId::new(task, 1);
+
     assign(ctx, &[AssignItem::new(run, session)])
 }
 
@@ -85,7 +84,16 @@ fn assign_one(
     if !WorkerRequirements::from_run(&old).allows_session(session) {
         return Ok(None);
     }
-    let status = ctx.status(item.run.task)?;
+    let mut status = ctx.status(item.run.task)?;
+    if old.call.is_some() {
+        if ctx.end_call_if_unwanted(&mut status, &old)? {
+            ctx.update_status(item.run.task, &ctx.status(item.run.task)?, &status)?;
+            return Ok(None);
+        }
+        if ctx.return_call_if_outdated(&status, &old)? {
+            return Ok(None);
+        }
+    }
     if item.prefetch && !old.may_be_prefetched(&status) {
         return Ok(None);
     }
@@ -99,9 +107,7 @@ fn assign_one(
     }
     let mut new = old.clone();
     new.has_left_group = false;
-    if old.has_left_group && ctx.state_for_due_run(&status, &old)? == RunState::Pending(Blocked)
-        || ctx.exceeds_rate(&old, 0)?
-    {
+    if old.has_left_group && ctx.state_in_group(&old)? == RunState::Pending(Blocked) || ctx.exceeds_rate(&old, 0)? {
         new.state = RunState::Pending(Blocked);
         ctx.update_run(&old, &new)?;
         return Ok(None);

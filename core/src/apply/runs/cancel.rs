@@ -1,16 +1,20 @@
-//! `Cancel` and `CancelAll`: end runs that have not ended yet.
+//! `Cancel` and `CancelAll`: end runs that have not ended yet. `Cancel` also dismisses a failed call.
 
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
+use crate::jobs::{CallFilter, CallStage, SweepAction};
 use crate::run::reason::StopReason;
 
 pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
     let run = ctx.run(id)?;
-    if run.state.is_terminal() {
+    if !run.state.is_terminal() {
+        ctx.change_status(id.task, |ctx, status| ctx.stop_run(status, &run, StopReason::Cancelled))?;
+    } else if run.failure_cause().is_some() {
+        ctx.dismiss_call(&run)?;
+    } else {
         return Err(wrong_run_state(&run, "it has already ended").into());
     }
-    ctx.change_status(id.task, |ctx, status| ctx.stop_run(status, &run, StopReason::Cancelled))?;
     Ok(Reply::Run { run: Some(id), task: id.task })
 }
 
@@ -34,6 +38,10 @@ pub(crate) fn cancel_all(
         if !run.state.is_terminal() {
             ctx.stop_run(&mut status, &run, StopReason::Cancelled)?;
         }
+    }
+    if !only_backfills {
+        let filter = CallFilter { stages: CallStage::UNFINISHED.to_vec(), ..CallFilter::default() };
+        ctx.start_sweep(id, &mut status, SweepAction::Cancel, filter)?;
     }
     ctx.update_status(id, &old, &status)?;
     runs.sort_unstable();

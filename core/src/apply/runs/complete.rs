@@ -9,10 +9,12 @@ use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::LedgerLineContent;
 use crate::ids::{AttemptToken, RunId, SessionId};
+use crate::jobs::ReleaseId;
 use crate::limits;
 use crate::run::WaitReason::{Deferred, Delayed, Ready};
 use crate::run::reason::{Cause, RequeueReason, RunReason, StopReason};
 use crate::run::{Attempt, AttemptEnd, Run, RunResult, RunState, Verdict, truncate_reason};
+use crate::tables::Key;
 use crate::task::{TaskState, TaskStatus};
 use crate::workers::session::{JournalPosition, Session};
 
@@ -45,7 +47,7 @@ pub(crate) fn complete(
         return Ok(Reply::Completed { current });
     }
     if current {
-        with_ending_attempt(ctx, &old, token, |attempt| attempt.complete(result))?;
+        with_ending_attempt(ctx, &old, token, |attempt| attempt.complete(result, &session))?;
     } else {
         ctx.change_status(id.task, |ctx, status| record_stale_report(ctx, status, &old, token, &session, result))?;
     }
@@ -200,7 +202,7 @@ pub(crate) fn reclaim_run(
 
 /// Moves a formerly LOST run back into its task's list of live or deferred runs. The caller must store `status`.
 pub(crate) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
-    if run.child.is_some() {
+    if run.child.is_some() || run.call.is_some() {
         return;
     }
     let number = run.id.number;
@@ -235,15 +237,17 @@ struct EndingAttempt<'a, 'c> {
 }
 
 impl EndingAttempt<'_, '_> {
-    fn complete(mut self, result: &RunResult) -> Result<(), StorageFault> {
+    fn complete(mut self, result: &RunResult, session: &Session) -> Result<(), StorageFault> {
         record_result(&mut self.new, self.token, result);
         let reported = |message| Cause::Reported(truncate_reason(message).to_owned());
         match (&result.verdict, self.old.stopping) {
             (Verdict::Success, _) => {
                 self.end(AttemptEnd::Success);
+                self.store_large_result(&result.result);
                 self.end_run(RunState::Finished, RunReason::None)
             }
             (Verdict::Failure { reason }, _) => self.fail_try(reported(reason)),
+            (Verdict::Unfit { reason }, _) => self.pass_to_other_release(session, truncate_reason(reason).to_owned()),
             (Verdict::GiveUp { reason }, _) => {
                 self.end(AttemptEnd::Failure);
                 self.fail_run(RunReason::Failed(reported(reason)))
@@ -265,6 +269,30 @@ impl EndingAttempt<'_, '_> {
             (Verdict::Lost { reason }, _) => self.lose_worker(reported(reason)),
             (Verdict::Unknown { reason }, _) => self.lose_outcome(reported(reason)),
         }
+    }
+
+    /// Gives the result of a call a record of its own if it does not fit into the run's record.
+    fn store_large_result(&mut self, result: &[u8]) {
+        if let Some(call) = self.new.call.as_mut().filter(|_| result.len() > limits::RESULT_BYTES_MAX) {
+            call.has_large_result = true;
+            self.new.result = Vec::new();
+            self.ctx.put(&Key::LargeResult(self.old.id), &serde_bytes::Bytes::new(result));
+        }
+    }
+
+    /// Handles a call whose arguments do not fit its worker. The call uses a try only if no other release is left that might accept it.
+    fn pass_to_other_release(mut self, session: &Session, message: String) -> Result<(), StorageFault> {
+        let releases = self.status.releases().unwrap_or_default();
+        if let Some((call, own)) = self.new.call.as_mut().zip(ReleaseId::of_worker(&session.labels)) {
+            call.unfit =
+                releases.iter().copied().filter(|release| *release == own || call.unfit.contains(release)).collect();
+            if call.unfit.len() < releases.len() {
+                self.end_without_try(AttemptEnd::Refused);
+                // The short delay sends the call through the backlog, so that the number of admitted calls stays bounded.
+                return self.requeue(1, RequeueReason::Unfit(message));
+            }
+        }
+        self.fail_try(Cause::Reported(message))
     }
 
     fn is_at_most_once(&self) -> bool {
@@ -313,13 +341,13 @@ impl EndingAttempt<'_, '_> {
 
     fn fail_try(mut self, cause: Cause) -> Result<(), StorageFault> {
         self.end(AttemptEnd::Failure);
-        let policy = self.status.policy.tries;
+        let (policy, max) = (self.status.policy.tries, self.old.tries_max(self.status));
         let done = self.new.tries.saturating_sub(self.new.tries_before.unwrap_or(0));
-        if done >= policy.max || self.is_at_most_once() {
+        if done >= max || self.is_at_most_once() {
             return self.fail_run(RunReason::Failed(cause));
         }
         let delay_ms = policy.delay_after(self.old.id, done);
-        self.requeue(delay_ms, RequeueReason::TryFailed { done, max: policy.max, cause })
+        self.requeue(delay_ms, RequeueReason::TryFailed { done, max, cause })
     }
 
     /// Postpones the run at its executor's request. This uses up no try, but the number of snoozes and their total time are limited.
@@ -397,6 +425,9 @@ impl EndingAttempt<'_, '_> {
             // Terminate the run, because a dequeued task must not start new attempts.
             return self.end_run(RunState::Terminated, RunReason::Dequeued(reason));
         }
+        if self.ctx.is_replaced(self.old)? {
+            return self.stop_run(StopReason::Replaced);
+        }
         let Self { ctx, status, old, mut new, .. } = self;
         let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
         // If the action is still running remotely, keep the run's queue and placement, because the next worker must be able to reattach to
@@ -447,6 +478,9 @@ impl EndingAttempt<'_, '_> {
         let Self { ctx, status, old, mut new, token } = self;
         new.state = RunState::Lost { token };
         new.reason = RunReason::Lost(cause);
+        if new.call.is_some() {
+            return ctx.end_call(status, old, new);
+        }
         if let Some(child) = &mut new.child {
             // A LOST child fails after the grace period, so that its parent can end.
             child.lost_until = Some(end_of_grace(status, ctx.now()));

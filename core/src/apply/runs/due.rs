@@ -18,7 +18,7 @@ pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
         _ => None,
     };
-    of_state.into_iter().chain(deadline(run)).min()
+    of_state.into_iter().chain(deadline(run)).chain(run.call_expiry()).min()
 }
 
 /// Returns the deadline at which an unfinished run is stopped. Backfilled and manually retried runs have no deadline, because they begin
@@ -51,6 +51,9 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
     let (task, now) = (run.id.task, ctx.now());
     let is_due = due_at(run).is_some_and(|at| at <= now);
     match run.state {
+        _ if run.call_expiry().is_some_and(|expires| expires <= now) => {
+            ctx.change_status(task, |ctx, status| ctx.end_call_if_unwanted(status, run).map(drop))?;
+        }
         _ if ctx.is_wait_for_needs_over(run) => {
             ctx.change_status(task, |ctx, status| ctx.end_wait_for_needs(status, run))?
         }

@@ -23,6 +23,9 @@ impl ApplyContext<'_> {
     /// required worker, and capacity in its concurrency group. The group comes last, so that a run that cannot start takes no capacity from
     /// other runs.
     pub(crate) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
+        if run.call.is_some() {
+            return self.state_for_due_call(run);
+        }
         if run.has_unmet_needs() {
             let until = self.end_of_wait_for_needs(status, run);
             return Ok(RunState::Pending(Needing { until }));
@@ -36,6 +39,11 @@ impl ApplyContext<'_> {
         if let Some(until) = self.end_of_wait_for_worker(status, run)? {
             return Ok(RunState::Pending(Absent { until }));
         }
+        self.state_in_group(run)
+    }
+
+    /// Returns the state of a due run that nothing but its group can hold up.
+    pub(crate) fn state_in_group(&self, run: &Run) -> Result<RunState, StorageFault> {
         let Some(group) = &run.policy.group else {
             return Ok(RunState::Pending(Ready));
         };

@@ -116,6 +116,9 @@ impl ApplyContext<'_> {
         status: &TaskStatus,
         origin: &RunOrigin,
     ) -> Result<InitialRunState, HandlerError> {
+        if *origin == RunOrigin::Call {
+            return Ok(InitialRunState::Ready);
+        }
         if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
             let what = format!("task {id} has {} unfinished runs, which is the maximum", limits::LIVE_RUNS_MAX);
             return Err(Rejection::overloaded(what, 1000).into());
@@ -138,7 +141,7 @@ impl ApplyContext<'_> {
     /// Counts the first start of a run, and pings the task's monitoring URL. A backfill never counts as late.
     pub(crate) fn record_first_start(&mut self, status: &TaskStatus, run: &Run) {
         let late_ms = self.now().millis_since(run.scheduled_at);
-        self.meta.minute.count_run_start(if run.origin.is_current() { late_ms } else { 0 });
+        self.meta.minute.count_run_start(if run.origin.is_backfill() { 0 } else { late_ms });
         if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
             self.emit_effect(LeaderHint::Heartbeat { run: run.id, ended: false });
         }
@@ -167,6 +170,9 @@ impl ApplyContext<'_> {
         new.stopping = None;
         new.reason = reason;
         new.ended_at = Some(self.now());
+        if new.call.is_some() {
+            return self.end_call(status, old, new);
+        }
         self.update_run(old, &new)?;
         let now = self.now();
         let shows_health = status.shows_health(old);
@@ -220,6 +226,8 @@ impl ApplyContext<'_> {
         }
         status.state = match (status.is_busy(), status.next, status.kind) {
             (true, ..) => TaskState::Running,
+            // A job takes calls even after its schedule is over.
+            _ if status.job.is_some() => TaskState::Queued,
             (false, NextRun::At(_) | NextRun::GaveUp { .. }, _) => TaskState::Queued,
             (false, NextRun::Never, ScheduleKind::Manual) => TaskState::Queued,
             (false, NextRun::Never, ScheduleKind::Chained) if !status.waits_for.is_empty() => TaskState::Queued,
@@ -250,8 +258,12 @@ impl ApplyContext<'_> {
                 continue;
             };
             // Avoid an index scan in the common case, where only one run must be deleted and the retention cursor points at that run.
-            let is_listed =
-                |run: &Run| run.child.is_none() && run.state.is_terminal() && run_outcome(run.state) == outcome;
+            let is_listed = |run: &Run| {
+                run.child.is_none()
+                    && run.call.is_none()
+                    && run.state.is_terminal()
+                    && run_outcome(run.state) == outcome
+            };
             let runs: Vec<Run> = match self.find_run(RunId::new(ended.task, oldest.number))? {
                 Some(run) if excess == 1 && is_listed(&run) => vec![run],
                 _ => {
@@ -293,6 +305,7 @@ impl ApplyContext<'_> {
         self.set_run(run.id, Some(run), None)?;
         self.delete_children(run);
         match run_outcome(run.state) {
+            _ if run.call.is_some() => {}
             RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
             RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
         }

@@ -24,7 +24,9 @@ impl ApplyContext<'_> {
         status: &TaskStatus,
         origin: &RunOrigin,
     ) -> Result<InitialRunState, StorageFault> {
-        let waits = if origin.yields() {
+        let waits = if *origin == RunOrigin::Call {
+            false
+        } else if origin.yields() {
             !status.can_start_sequential_run()
         } else if status.policy.task_overlap() == OverlapPolicy::Allow {
             origin.is_sequential() && self.has_obstacle_to_catch_up(task, status)?
@@ -69,6 +71,7 @@ impl ApplyContext<'_> {
     pub(crate) fn defer_if_overlapping(&self, status: &mut TaskStatus, run: &mut Run) -> Result<bool, StorageFault> {
         let number = run.id.number;
         let is_exempt = run.child.is_some()
+            || run.call.is_some()
             || status.policy.task_overlap() == OverlapPolicy::Allow
             || (run.origin.yields() && status.turn != Some(number));
         if is_exempt || !self.has_obstacle(run.id.task, status, Some(number))? {

@@ -1,4 +1,4 @@
-//! Maintains the counters of [queues](crate::run::queue), and handles `SettleQueue`, which retries or dismisses a queue's failed jobs.
+//! Maintains the counters of [queues](crate::run::queue), and handles `SettleQueue`, which retries or dismisses a queue's failed tasks.
 
 use super::retry::retry;
 use super::trigger::trigger_now;
@@ -14,8 +14,8 @@ use crate::tables::codec::{Kind, encode};
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
 use crate::time::Timestamp;
 
-/// Retries or dismisses a batch of a queue's failed jobs, oldest first. Closes the queue's problems once no failed job is left. As an
-/// exception, a retry that finds no failed job at all leaves the problems open. For a retry, the reply counts only the jobs that run again.
+/// Retries or dismisses a batch of a queue's failed tasks, oldest first. Closes the queue's problems once no failed task is left. As an
+/// exception, a retry that finds no failed task at all leaves the problems open. For a retry, the reply counts only the tasks that run again.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -23,13 +23,13 @@ pub(crate) fn settle(
     retries: bool,
     until: Timestamp,
 ) -> Result<Reply, HandlerError> {
-    let (from, to) = keys::FailedJob::with(namespace).with(queue).all();
-    let end = Key::FailedJob(namespace, queue, until, TaskId(u64::MAX)).encode();
+    let (from, to) = keys::FailedInQueue::with(namespace).with(queue).all();
+    let end = Key::FailedInQueue(namespace, queue, until, TaskId(u64::MAX)).encode();
     let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX + 1)?;
     let mut count = 0;
     for (key, _) in failed.iter().take(ITEMS_PER_COMMAND_MAX) {
         let id = decode_trailing_task_id(key).ok_or_else(|| Table::Ended.invalid_key())?;
-        let is_retried = settle_job(ctx, id, retries)?;
+        let is_retried = settle_task(ctx, id, retries)?;
         count += u64::from(is_retried || !retries);
     }
     let more = failed.len() > ITEMS_PER_COMMAND_MAX;
@@ -42,18 +42,18 @@ pub(crate) fn settle(
     Ok(Reply::Count { count, more })
 }
 
-/// Retries or dismisses a job. Returns whether the job will run again.
-fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
+/// Retries or dismisses a task. Returns whether the task will run again.
+fn settle_task(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
-    // Do not retry a job if a later job has reused its name, because running with the old arguments could undo the later job's work.
+    // Do not retry a task if a later task has reused its name, because running with the old arguments could undo the later task's work.
     let retries = retries && !ctx.is_superseded(id, &old)?;
     let run_again = || match old.runs_created {
-        // The job was missed and has no run to retry, so trigger a new run.
+        // The task was missed and has no run to retry, so trigger a new run.
         0 => trigger_now(ctx, id, &[], None),
         _ => retry(ctx, RunId::new(id, old.recent.health_run)),
     };
     match retries.then(run_again) {
-        // Dismiss the job if no retry is wanted, or if the retry was rejected because the run was deleted. A rejected retry leaves the
+        // Dismiss the task if no retry is wanted, or if the retry was rejected because the run was deleted. A rejected retry leaves the
         // state unchanged, so there is nothing to undo.
         None | Some(Err(HandlerError::Reject(_))) => {}
         Some(retried) => return retried.map(|_| true),
@@ -66,12 +66,20 @@ fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<b
 }
 
 impl ApplyContext<'_> {
-    /// Decrements the queue counter `old` and increments the counter `new`, after a job or run has changed state.
+    /// Decrements the queue counter `old` and increments the counter `new`, after a task or run has changed state.
     pub(crate) fn move_queue_count(&mut self, old: Option<QueueCounter<'_>>, new: Option<QueueCounter<'_>>) {
         if old != new {
             for (counter, change) in [(old, -1), (new, 1)] {
-                self.queue_changes.extend(counter.map(|(key, column)| (key.encode(), column, change)));
+                self.queue_changes.extend(counter.map(|(key, column)| (key.encode(), column as usize, change)));
             }
+        }
+    }
+
+    /// Adds the counts of a job's calls to the counters of its queue, or subtracts them if `sign` is -1.
+    pub(crate) fn add_queue_counts(&mut self, counts: Option<(Key<'_>, QueueCounts)>, sign: i64) {
+        let Some((key, counts)) = counts else { return };
+        for (column, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+            self.queue_changes.push((key.encode(), column, sign * count.cast_signed()));
         }
     }
 
@@ -86,7 +94,7 @@ impl ApplyContext<'_> {
                 None => QueueCounts::default(),
             };
             for (_, column, change) in of_queue {
-                counts[*column as usize] = counts[*column as usize].saturating_add_signed(*change);
+                counts[*column] = counts[*column].saturating_add_signed(*change);
             }
             if counts == QueueCounts::default() {
                 self.staged.delete(Table::Groups, key);

@@ -38,13 +38,14 @@ pub(crate) fn resolve_lost_run(
         LostRunOutcome::Finished => ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?,
         LostRunOutcome::Retry => {
             reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
+            ctx.require_free_key(&old)?;
             new.reason = reason;
             new.stopping = None;
             new.tries_before = Some(new.tries);
             if new.child.is_none() {
                 new.adopt_policy(&status);
             }
-            new.state = if new.child.is_some() && old.state.uses_capacity() {
+            new.state = if new.call.is_some() || new.child.is_some() && old.state.uses_capacity() {
                 ctx.state_for_due_run(&status, &new)?
             } else if new.child.is_some() {
                 ctx.state_for_new_child(&status, &new)?

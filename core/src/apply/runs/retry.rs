@@ -28,6 +28,16 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
         return Err(wrong_run_state(&old_run, expected).into());
     }
     reject_if_dequeued(id.task, &old, "runs of a dequeued task cannot be retried")?;
+    if old_run.call.is_some() {
+        if old.is_cancelling_calls() {
+            return Err(
+                wrong_run_state(&old_run, "the calls of its job are being cancelled; retry it afterwards").into()
+            );
+        }
+        ctx.require_free_key(&old_run)?;
+        ctx.retry_call(&old_run)?;
+        return Ok(reply);
+    }
     if !old.uses_task_quota() {
         ctx.require_task_quota(&old.namespace)?;
     }

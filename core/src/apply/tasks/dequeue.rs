@@ -14,7 +14,8 @@ pub(crate) fn dequeue(ctx: &mut ApplyContext<'_>, task: &TaskRef, kill: bool) ->
     let id = ctx.resolve_task_ref(task)?;
     let status = ctx.status(id)?;
     reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
-    if ctx.is_spooling() {
+    // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel calls that were made after it.
+    if ctx.is_spooling() && status.job.is_none() {
         if status.is_unfinished_unique() {
             let marked = TaskStatus { spooled_dequeue: Some(ctx.meta.spool_tail), ..status.clone() };
             ctx.update_status(id, &status, &marked)?;
@@ -58,6 +59,9 @@ pub(crate) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) ->
     for number in status.lost.clone().into_iter().filter(|_| kill) {
         let run = ctx.run(RunId::new(id, number))?;
         ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
+    }
+    if status.job.is_some() {
+        ctx.discard_calls(id, &mut status, kill)?;
     }
     ctx.drop_runs_to_follow(id, &mut status, NoRunReason::Dequeued)?;
     let dependents = ctx.dependent_names(id)?;

@@ -97,9 +97,9 @@ fn fire_task(
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
         ctx.record_missed_occurrences(id, &mut status, missed)?;
         ctx.report_missed(id, &status, missed)?;
-        // Count a missed job as a failure in its queue, so that the job can be retried. Do not count a job that has a `fail_reason`,
+        // Count a missed task as a failure in its queue, so that it can be retried. Do not count a task that has a `fail_reason`,
         // because a retry would start it without its upstream inputs.
-        if status.job_queue().is_some() && status.fail_reason.is_none() {
+        if status.one_shot_queue().is_some() && status.fail_reason.is_none() {
             status.recent.failing_since.get_or_insert(ctx.now());
         }
     }

@@ -11,9 +11,9 @@ use crate::run::RunOrigin;
 use crate::run::reason::StopReason;
 use crate::schedule::Schedule;
 use crate::tables::Key;
+use crate::task::trace::TraceContext;
 use crate::task::{DefinitionChange, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
-use crate::trace::TraceContext;
 use serde::Serialize;
 
 /// A borrowed version of [`Task`](crate::task::Task). It has the same fields in the same order, so both types encode to the same bytes.
@@ -63,7 +63,8 @@ pub(crate) fn submit(
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
         ctx.find_upstreams(&mut status, parents, *on)?;
     }
-    if ctx.is_spooling() {
+    // A job bypasses the spool as its calls do. Otherwise, clearing the spool would delete a job that has calls.
+    if ctx.is_spooling() && !spec.action.is_job {
         ctx.set_status(id, None, Some(&status))?;
         ctx.spool(SpoolAction::Enqueue(id));
     } else {

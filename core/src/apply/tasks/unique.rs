@@ -15,10 +15,10 @@ use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::WaitReason::{Delayed, Successor};
+use crate::run::queue::NODE_QUEUE;
 use crate::run::{Run, RunState};
 use crate::tables::Key;
 use crate::task::{IfExists, NextRun, Policy, Task, TaskSpec, TaskState, TaskStatus, with_param_defaults};
-use crate::workers::session::NODE_QUEUE;
 
 fn unique_tasks_key(spec: &TaskSpec) -> Key<'_> {
     Key::UniqueTasks(&spec.namespace, spec.name.as_deref().unwrap_or_default())

@@ -111,6 +111,13 @@ fn check_update(
             format!("task {by} follows each run of this task, so it cannot run only once; change that task first");
         return Err(Rejection::invalid("schedule", problem).into());
     }
+    let job_name = |spec: &TaskSpec| spec.name.clone().filter(|_| spec.action.is_job);
+    if job_name(spec) != job_name(&stored.spec) {
+        let problem = format!(
+            "cannot be added to task {id} or removed from it, and a job cannot be renamed; dequeue the task first"
+        );
+        return Err(Rejection::invalid("action.job", problem).into());
+    }
     if spec.namespace != stored.spec.namespace {
         return Err(Rejection::invalid(
             "namespace",
@@ -171,7 +178,11 @@ fn update_name_and_label_indexes(ctx: &mut ApplyContext<'_>, id: TaskId, old: &T
 }
 
 /// Requeues the task's waiting runs according to its new policies and queue. [`limits::LIVE_RUNS_MAX`] limits the number of these runs.
-fn requeue_waiting_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
+pub(crate) fn requeue_waiting_runs(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &TaskStatus,
+) -> Result<(), StorageFault> {
     for number in status.live.iter().chain(&status.deferred) {
         let id = RunId::new(task, *number);
         let old = ctx.listed_run(id)?;

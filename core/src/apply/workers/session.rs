@@ -7,7 +7,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
-use crate::run::WaitReason::{Blocked, Ready};
+use crate::run::WaitReason::{Backlog, Blocked, Ready};
 use crate::run::reason::{Cause, RunReason};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, keys};
@@ -100,13 +100,11 @@ fn resume_lost_attempt(
         return Ok(());
     }
     let has_capacity = match run.state {
-        RunState::Pending(Ready) if run.has_left_group => {
-            ctx.state_for_due_run(&ctx.status(run.id.task)?, run)? == RunState::Pending(Ready)
-        }
+        RunState::Pending(Ready) if run.has_left_group => ctx.state_in_group(run)? == RunState::Pending(Ready),
         RunState::Pending(Ready) => true,
         // A blocked run may resume unless it has a concurrency limit. A rate limit does not matter here, because this attempt's start was
         // already counted against that limit.
-        RunState::Pending(Blocked) => !run.has_concurrency_limit(),
+        RunState::Pending(Blocked | Backlog) => !run.has_concurrency_limit(),
         _ => false,
     };
     if !has_capacity || !WorkerRequirements::from_run(run).allows_session(session) {
@@ -120,6 +118,11 @@ fn resume_lost_attempt(
     run.reason = RunReason::None;
     if let Some(last) = run.attempts.last_mut() {
         last.ended = None;
+        if last.is_prefetched && run.call.is_some() {
+            // The job may have been paused or changed while the worker was away. No job has generation 0, so the call counts as outdated.
+            run.generation = 0;
+            ctx.emit_effect(LeaderHint::Recall { run: run.id, token, session: id });
+        }
     }
     Ok(ctx.update_run(&old, run)?)
 }

@@ -4,6 +4,7 @@
 //! sort part by part, and all keys with the same leading parts are adjacent.
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
+use crate::jobs::CallStage;
 use crate::run::RunOutcome;
 use crate::tables::Table;
 use crate::tables::audit::AuditLogPart;
@@ -136,6 +137,7 @@ enum_parts! {
     RunOutcome: [Self::Finished, Self::Failed];
     AuditLogPart: [Self::Cluster, Self::Tasks];
     TaskList: Self::ALL;
+    CallStage: Self::ALL;
 }
 
 /// An `i8` in a key is a priority. It is stored inverted, so that the highest priority sorts first: `-128..=127` becomes `255..=0`.

@@ -257,15 +257,13 @@ fn check_schedule_searches(
     meta: &SchedulerMetadata,
     findings: &mut Findings,
 ) -> Result<(), StorageFault> {
-    let waiting = meta.waiting + meta.delayed + meta.lost;
-    if waiting > CHECKED_RECORDS_MAX {
+    if meta.waiting > CHECKED_RECORDS_MAX {
         // Skip this check, because there are too many records. No finding is added here, since `check_invariants` reports that the limit
         // was exceeded.
         return Ok(());
     }
-    let limit = usize::try_from(waiting).unwrap_or(usize::MAX);
     let mut given_up = Vec::new();
-    for (key, _) in view.scan(Table::Waiting, &[], &END_KEY, limit)? {
+    for (key, _) in view.scan(Table::Waiting, &[], &END_KEY, CHECKED_RECORDS_MAX as usize)? {
         let Some((_, WaitingEntry::Task(id))) = decode_waiting_queue_key(&key) else {
             continue;
         };

@@ -11,12 +11,14 @@ use crate::state;
 use crate::status::ApiError;
 use sched_core::access::Access;
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::Incident;
 use sched_core::command::Command;
 use sched_core::run::RunState;
 use sched_core::tables::{View, keys};
 use sched_core::task::validate;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, StorageFault};
+use sched_proto::convert::to_wire;
 use sched_proto::v1::{self, StatusReply};
 use std::cmp::Reverse;
 
@@ -92,6 +94,10 @@ pub(crate) fn add_to_status(
         problems.into_iter().filter(|problem| !is_superseded(api, problem, &findings))
     {
         let run = report.run.map(|run| state::read_run(view, run)).transpose()?.flatten();
+        let cause = match report.incident {
+            Incident::CallsFailed { cause, .. } => Some(to_wire::cause_id(cause)),
+            _ => None,
+        };
         status.problems.push(v1::Problem {
             id: id.to_string(),
             kind: id.kind.as_str().to_owned(),
@@ -103,7 +109,8 @@ pub(crate) fn add_to_status(
             output: report.last_lines(),
             since_unix_ms: Some(since.as_millis()),
             task: report.task.map(|task| task.0),
-            can_retry: run.as_ref().is_some_and(|run| run.state == RunState::Failed),
+            can_retry: cause.is_none() && run.as_ref().is_some_and(|run| run.state == RunState::Failed),
+            cause,
             run: run.map(|run| v1::RunId { task: run.id.task.0, number: run.id.number }),
             first_missed_unix_ms: report.backfill_range().map(|(first, _)| first.as_millis()),
             last_missed_unix_ms: report.backfill_range().map(|(_, last)| last.as_millis()),

@@ -28,12 +28,12 @@ use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
 use sched_raft::ProposeError;
 
 /// The commands that an `Apply` call needs, and its expected result.
-pub(crate) struct ApplyPlan {
-    pub(crate) result: ApplyResult,
+struct ApplyPlan {
+    result: ApplyResult,
     /// The parts of the definition that differ.
     changed: Vec<String>,
     /// The commands to propose. The last command carries the request key.
-    pub(crate) items: Vec<CommandWithOrigin>,
+    items: Vec<CommandWithOrigin>,
 }
 
 pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
@@ -65,7 +65,7 @@ pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
     Err(status::overloaded("the task changes too often", 100).into())
 }
 
-pub(crate) async fn plan_definition_change(
+async fn plan_definition_change(
     api: &CallerApi,
     context: &RequestContext,
     call: &ApplyRequest,
@@ -222,7 +222,7 @@ fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
     }
 }
 
-async fn submit_command(
+pub(crate) async fn submit_command(
     api: &CallerApi,
     context: &RequestContext,
     wanted: Task,
@@ -238,13 +238,14 @@ async fn submit_command(
 /// Returns the `Update` command for a task, and the names of the parts that change. A command is returned even if nothing changes, so that
 /// the reply is stored under the request key. Without a stored reply, a repeated request could undo changes that other callers made
 /// meanwhile.
-async fn update_command(
+pub(crate) async fn update_command(
     api: &CallerApi,
     context: &RequestContext,
     mut wanted: Task,
     stored: TaskSnapshot,
     now: Timestamp,
 ) -> Result<(Command, Vec<String>), ApiError> {
+    stored.fill_in_published(&mut wanted.spec.policy);
     let (id, state, spec) = (stored.id, stored.status.state, &stored.task.spec);
     let schedule_set_at = stored.task.last_change().schedule_set_at;
     let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, schedule_set_at);

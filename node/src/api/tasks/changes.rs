@@ -17,8 +17,8 @@ use sched_core::command::{Command, DueOccurrences, Reply};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
-use sched_core::tables::{StagedView, View};
-use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule, validate};
+use sched_core::tables::{Key, StagedView, View, read_record};
+use sched_core::task::{NextRun, Policy, PolicySpec, Task, TaskStatus, compile_schedule, validate};
 use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
@@ -222,9 +222,17 @@ pub(crate) struct TaskSnapshot {
     pub(crate) task: Task,
     pub(crate) status: TaskStatus,
     calendars: Calendars,
+    /// The policies that a job has in the code of its application. Empty for other tasks.
+    pub(crate) published: PolicySpec,
 }
 
 impl TaskSnapshot {
+    /// Adds the published policies that `policy` lacks. An operator who unsets a policy of a job thus returns to the value in the code.
+    pub(crate) fn fill_in_published(&self, policy: &mut PolicySpec) {
+        let stated = std::mem::replace(policy, self.published.clone());
+        policy.merge(&stated);
+    }
+
     /// Returns the occurrences that are already due and would be dropped if the schedule were replaced. `next` is the first run time of the
     /// new schedule.
     pub(crate) fn due_occurrences(&self, zones: &SystemZones, next: NextRun, now: Timestamp) -> Option<DueOccurrences> {
@@ -239,7 +247,8 @@ pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot,
     let id = reads::resolve_task(view, &api.caller.access, task)?;
     let (task, status) = task_and_status(view, id)?;
     let calendars = CalendarCache::default().for_task(view, &*api.zones, &status).or_stop();
-    Ok(TaskSnapshot { id, task, status, calendars })
+    let published = read_record(view, &Key::Published(id)).or_stop().unwrap_or_default();
+    Ok(TaskSnapshot { id, task, status, calendars, published })
 }
 
 /// Computes and proposes a change. Retries if the task changed meanwhile. If the request key was already used, returns the stored reply
@@ -303,7 +312,7 @@ fn build_move_command(
     late_ok: bool,
     now: Timestamp,
 ) -> Result<Command, Rejection> {
-    let TaskSnapshot { id, mut task, status, calendars } = seen.clone();
+    let TaskSnapshot { id, mut task, status, calendars, .. } = seen.clone();
     let schedule = match task.spec.schedule {
         Schedule::Now | Schedule::At(_) | Schedule::In { .. } | Schedule::After { each: false, .. } => Schedule::At(at),
         Schedule::Before { before_ms, .. } => Schedule::Before { event: at, before_ms },

@@ -17,6 +17,8 @@ use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::history::revisions::read_revisions;
 use sched_core::ids::{RunId, TaskId, TaskRef};
+use sched_core::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
+use sched_core::jobs::{CallPosition, CallStage};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::{first_run, keeps_due_cursor};
 use sched_core::run::RunOutcome;
@@ -89,6 +91,7 @@ impl UpdateContext {
     ) -> Result<Command, Rejection> {
         let stored = &seen.task.spec;
         let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored), now)?;
+        seen.fill_in_published(&mut spec.policy);
         if let Some(jitter) = &mut spec.bounds.jitter {
             // Keep the jitter seed, so that renaming a task does not change its run times.
             jitter.seed = match stored.bounds.jitter {
@@ -190,7 +193,7 @@ pub(crate) async fn delete_history(
     // outcome.
     let mut lines_before = (outcomes.len() == 2).then_some(before);
     let id = reads::resolve_task(&api.replica.view(), &api.caller.access, &task)?;
-    let mut scan = HistoryScan { task: id, outcomes, before, from: None };
+    let mut scan = HistoryScan { task: id, outcomes, before, from: None, calls_end: Some((before, 0)) };
     let mut reply = DeleteHistoryReply::default();
     loop {
         let view = api.replica.view();
@@ -237,11 +240,26 @@ struct HistoryScan {
     before: Timestamp,
     /// Key at which the scan of the current outcome's index continues. The current outcome is the last element of `outcomes`.
     from: Option<Vec<u8>>,
+    /// Position before which calls remain to be scanned. Calls come first, from the newest back, so that new ones cannot prolong the scan.
+    calls_end: Option<CallPosition>,
 }
 
 impl HistoryScan {
     /// Returns the numbers of the next runs to delete.
     fn next_batch(&mut self, view: &impl View) -> Result<Vec<u64>, StorageFault> {
+        if let Some(end) = self.calls_end {
+            let stages: &[_] = match self.outcomes[..] {
+                [RunOutcome::Finished] => &[CallStage::Finished],
+                [RunOutcome::Failed] => &[CallStage::Failed, CallStage::Discarded],
+                _ => &CallStage::ENDED,
+            };
+            let range = ALL_POSITIONS.start..end;
+            let page = scan_calls(view, self.task, stages, range, Order::NewestFirst, ITEMS_PER_COMMAND_MAX)?;
+            self.calls_end = page.last().copied();
+            if !page.is_empty() {
+                return Ok(page.into_iter().map(|(_, number)| number).collect());
+            }
+        }
         let Some(outcome) = self.outcomes.last().copied() else {
             return Ok(Vec::new());
         };

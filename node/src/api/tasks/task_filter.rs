@@ -14,7 +14,7 @@ use tonic::Status;
 pub(crate) struct Filter {
     pub(crate) namespace: Option<String>,
     pub(crate) labels: BTreeMap<String, String>,
-    /// Lower-case substring to look for in the task's name or job title. An empty string matches every task.
+    /// Lower-case substring to look for in the task's name. An empty string matches every task.
     pub(crate) text: String,
 }
 
@@ -41,7 +41,7 @@ impl Filter {
         let (spec, name) = (&task.spec, task.spec.name.as_deref().unwrap_or_default());
         let namespace = self.namespace.as_ref();
         namespace.is_none_or(|namespace| *namespace == spec.namespace)
-            && (self.matches_name(name) || spec.job_title().is_some_and(|title| self.matches_name(&title)))
+            && self.matches_name(name)
             && self.labels.iter().all(|(label, value)| spec.labels.get(label) == Some(value))
     }
 

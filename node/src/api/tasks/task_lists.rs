@@ -3,6 +3,7 @@
 
 use super::task_filter::Filter;
 use crate::api::CallerApi;
+use crate::api::jobs::figures::JobReader;
 use crate::api::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
 use crate::api::reads::{task_to_wire, with_next_occurrence};
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
@@ -45,6 +46,7 @@ enum Index {
     Unfinished,
     Ended,
     Spool,
+    Jobs,
 }
 
 /// A decoded index entry that refers to a task.
@@ -65,6 +67,7 @@ impl Index {
             Index::Unfinished => Table::Running,
             Index::Ended => Table::Ended,
             Index::Spool => Table::Spool,
+            Index::Jobs => Table::Jobs,
         }
     }
 
@@ -78,7 +81,9 @@ impl Index {
         let damaged = || StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()));
         let task = match self {
             Index::Tasks => keys::Task::decode(key).ok_or_else(damaged)?,
-            Index::Labels | Index::Ended | Index::List => decode_trailing_task_id(key).ok_or_else(damaged)?,
+            Index::Labels | Index::Ended | Index::List | Index::Jobs => {
+                decode_trailing_task_id(key).ok_or_else(damaged)?
+            }
             Index::Names => decode_record(Table::Names, key, value)?,
             Index::Due => match decode_waiting_queue_key(key).ok_or_else(damaged)?.1 {
                 WaitingEntry::Task(task) => task,
@@ -161,7 +166,7 @@ impl IndexScan {
     }
 
     /// Whether to list the task that this index entry refers to. If a task has entries for several runs, only the entry for the newest run
-    /// counts.
+    /// counts. The entries of calls never count, because the status of a job does not list its calls.
     fn includes(&self, entry: &Entry, status: &TaskStatus) -> bool {
         let newest = status.live.iter().chain(&status.deferred).max();
         self.state.is_none_or(|state| state == status.state) && (entry.run.is_none() || entry.run.as_ref() == newest)
@@ -195,6 +200,12 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
         TaskOrder::Due => {
             let until = wanted.due_before.unwrap_or(Timestamp::MAX).plus_millis(-1);
             return vec![IndexScan::new(Index::Due, Key::waiting_range_until(until))];
+        }
+        TaskOrder::Unspecified if wanted.jobs => {
+            return scopes
+                .iter()
+                .map(|scope| IndexScan::new(Index::Jobs, keys::Job::matching(scope.as_deref())))
+                .collect();
         }
         TaskOrder::Unspecified => {}
     }
@@ -270,6 +281,7 @@ pub(crate) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<List
         prefix: call.name,
         failing: call.failing,
         paused: call.paused,
+        jobs: call.jobs,
         due_before,
         now: api.clock.now(),
     };
@@ -288,6 +300,7 @@ struct TaskQuery {
     prefix: String,
     failing: bool,
     paused: bool,
+    jobs: bool,
     due_before: Option<Timestamp>,
     /// The time of the request.
     now: Timestamp,
@@ -316,6 +329,7 @@ impl TaskQuery {
         (self.states.is_empty() || self.states.contains(&status.state))
             && (!self.failing || status.failing_since().is_some())
             && (!self.paused || status.pause.is_some())
+            && (!self.jobs || status.job.is_some())
             && self.due_before.is_none_or(is_due)
             && name.starts_with(&self.prefix)
             && self.filter.matches(task)
@@ -332,6 +346,7 @@ fn read_page(
 ) -> Result<ListTasksReply, StorageFault> {
     let (walks, order) = (plan_scans(access, wanted), wanted.order());
     let mut calendars = CalendarCache::default();
+    let mut jobs = JobReader::new(wanted.now);
     let (mut page, mut names, mut shown_count) = (Page::new(limit), 0, 0);
     while let Some(walk) = walks.get(number) {
         let entries = walk.next_entries(view, &after)?;
@@ -361,6 +376,7 @@ fn read_page(
                     pause.missed =
                         occurrences_missed_during_pause(view, zones, &mut calendars, &task, &status, wanted.now)?;
                 }
+                shown.job = jobs.read(view, access, entry.task, &task, &status)?;
                 page.push(shown);
                 shown_count += 1;
             }
@@ -435,7 +451,7 @@ fn occurrences_missed_during_pause(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
+    use crate::api::lists::tests::{access, apply, expired_search_limit, paused_job, submit};
     use crate::testing::miss_command;
     use sched_core::access::AllowList;
     use sched_core::command::Command;
@@ -534,6 +550,23 @@ mod tests {
             (TaskOrder::Paused, &[]),
         ] {
             assert_eq!(list_all_pages(&tables, &shop, &task_query(order, &[], ""), 1), expected, "{order:?}");
+        }
+    }
+
+    #[test]
+    fn job_is_listed_once_with_its_figures() {
+        let (mut tables, viewer) = (paused_job(), access(AllowList::ANY));
+        apply(&mut tables, 9, 9, submit(TaskSpec::new(Schedule::Now, EncodedAction::default())));
+        let running = task_query(TaskOrder::Unspecified, &[TaskState::Running], "");
+        assert_eq!(list_all_pages(&tables, &viewer, &running, 1), [2, 1]);
+        // The job was created at second 1. After a day, the ring of minutes has come round to the same record.
+        for (second, rates) in [(11, (1800, 12)), (61, (300, 2)), (121, (0, 0)), (86_411, (0, 0))] {
+            let jobs = TaskQuery { jobs: true, now: Timestamp::from_millis(second * 1000), ..TaskQuery::default() };
+            let page = list_page((&tables, &viewer), &jobs, (0, Vec::new()), 9);
+            let [v1::Task { job: Some(job), .. }] = &page.tasks[..] else { panic!("{page:?}") };
+            assert_eq!((job.arrivals_per_minute, job.ends_per_minute), rates);
+            assert_eq!((job.waiting, job.failed, job.oldest_unix_ms, job.drained_in_ms), (295, 2, Some(2000), None));
+            assert!(job.overrides.len() == 2 && !format!("{job:?}").contains("canary"), "{job:?}");
         }
     }
 

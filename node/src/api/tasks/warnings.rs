@@ -123,13 +123,14 @@ fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
 /// Returns a warning if no worker serves the task's queue and has the labels that the task requires.
 pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
     let (queue, placement) = (status.queue.as_deref(), &status.policy.run.placement);
-    let wanted = WorkerRequirements::for_new_run(&status.namespace, queue, placement);
+    let wanted = WorkerRequirements::for_task(status);
     if (queue.is_none() && placement.require.is_empty()) || leadership.term()?.registry.has_matching_worker(&wanted) {
         return None;
     }
     let labels = placement.require.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ");
     Some(match queue {
         None => format!("no worker has {labels} now"),
+        Some(queue) if status.job.is_some() => format!("no worker of queue {queue:?} can run this job now"),
         Some(queue) if !labels.is_empty() => format!("no worker of queue {queue:?} has {labels} now"),
         Some(CONTAINER_QUEUE) => "no worker runs containers now; start one with --containers auto".into(),
         Some(KUBERNETES_QUEUE) => "no worker runs Jobs of Kubernetes now; start one with --kubernetes NAMESPACE".into(),

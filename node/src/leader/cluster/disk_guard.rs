@@ -51,6 +51,11 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
+/// Returns the quota for the calls of a namespace whose rules set none, in bytes. It follows from the size of this node's disk.
+pub(crate) fn default_backlog_quota(leadership: &Leadership) -> u64 {
+    leadership.auth.shared.disk.backlog_quota()
+}
+
 /// Rejects new work while too few voters have free disk space.
 ///
 /// # Errors
@@ -60,7 +65,8 @@ pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejecti
     let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
     };
-    let nodes: Vec<String> = term.low_disks.lock().iter().map(ToString::to_string).collect();
+    let low = term.replica.members().into_iter().filter(|member| term.low_disks.lock().contains(&member.node.0));
+    let nodes: Vec<String> = low.map(|member| member.name).collect();
     Err(Rejection::overloaded(
         format!(
             "too few nodes have free disk space for new work (below disk_reserve: node {}); free up space, or delete tasks and runs",

@@ -8,4 +8,5 @@ pub(crate) mod minute_tick;
 pub(crate) mod refresh;
 pub(crate) mod releaser;
 pub(crate) mod spool_release;
+pub(crate) mod sweeper;
 pub(crate) mod ticker;

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use sched_proto::worker::{OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -32,6 +32,8 @@ pub(crate) struct Link {
     outputs: Mutex<HashMap<u64, oneshot::Sender<OutputChunk>>>,
     next_output: AtomicU64,
     waiting_outputs: Pool,
+    /// Whether the worker polls. Large arguments are then left out of the queued messages, and are read when a poll is answered.
+    pub(super) is_polled: AtomicBool,
 }
 
 /// Why output could not be read from a worker.
@@ -53,6 +55,7 @@ impl Link {
             outputs: Mutex::default(),
             next_output: AtomicU64::new(1),
             waiting_outputs: Pool::new(WAITING_OUTPUT_REQUESTS_SHARE),
+            is_polled: AtomicBool::new(false),
         };
         (Arc::new(link), rx)
     }

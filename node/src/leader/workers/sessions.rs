@@ -16,7 +16,8 @@ use sched_core::access::{Access, Principal};
 use sched_core::call::Call;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
-use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
+use sched_core::limits::{CALL_VALUE_BYTES_MAX, LABELS_MAX, RESULT_BYTES_MAX, SESSION_ATTEMPT_TOKENS_MAX};
+use sched_core::run::queue::storable_result;
 use sched_core::run::truncate_reason;
 use sched_core::tables::View;
 use sched_core::task::validate;
@@ -292,6 +293,19 @@ fn welcome_message(
     }
 }
 
+/// If a run in an application queue reports a result above the usual limit, removes the result from the report and returns what to store.
+/// Only a call that has succeeded may have such a result.
+fn take_large_result(term: &LeaderTerm, id: RunId, token: AttemptToken, reported: &mut pb::Result) -> Option<Vec<u8>> {
+    if reported.result.len() <= RESULT_BYTES_MAX {
+        return None;
+    }
+    let run = state::read_run(&term.replica.view(), id).or_stop().filter(|run| run.application_queue().is_some())?;
+    let is_newest = run.attempts.last().is_some_and(|last| last.token == token);
+    let may_be_large = run.call.is_some() && is_newest && reported.verdict() == pb::Verdict::Success;
+    let most = if may_be_large { CALL_VALUE_BYTES_MAX } else { RESULT_BYTES_MAX };
+    Some(storable_result(std::mem::take(&mut reported.result).into(), most))
+}
+
 impl WorkerConnection {
     /// Handles one message from the worker, processing its parts in the order that the protocol defines.
     pub(crate) async fn handle_message(&self, term: &LeaderTerm, message: FromWorker) {
@@ -350,8 +364,11 @@ impl WorkerConnection {
         let Some((run, token)) = self.parse_attempt(completed.attempt.as_ref()) else {
             return;
         };
-        match result_from_wire(completed.result.unwrap_or_default()) {
-            Ok(result) => {
+        let mut reported = completed.result.unwrap_or_default();
+        let large = take_large_result(term, run, token, &mut reported);
+        match result_from_wire(reported) {
+            Ok(mut result) => {
+                result.result = large.unwrap_or(result.result);
                 let command =
                     Command::Complete { run, token, session: self.session, position, result: Box::new(result) };
                 self.queue_report(term, ReportKind::Ended, run, token, command);

@@ -11,10 +11,12 @@ use crate::leader::{LeaderTerm, traces};
 use crate::shared::SharedNodeState;
 use crate::state;
 use bytes::Bytes;
+use prost::Message as _;
 use sched_core::access::{NamespaceRules, Secret};
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
-use sched_core::run::{RunResult, Verdict};
+use sched_core::limits::PAYLOAD_BYTES_MAX;
+use sched_core::run::{self, RunResult, Verdict};
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::{DeliveryGuarantee, TaskSpec, with_param_defaults};
 use sched_core::{Rejection, StorageFault};
@@ -23,9 +25,10 @@ use sched_proto::convert::access::rules_to_wire;
 use sched_proto::convert::to_wire::{run_id, trigger_params};
 use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparent};
 use sched_proto::params::action_for_run;
-use sched_proto::v1::Param;
+use sched_proto::v1::{self, Param};
 use sched_proto::worker::Run;
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 
 /// An attempt that was assigned to a session.
 #[derive(Clone, Copy)]
@@ -54,7 +57,8 @@ impl AssignedAttempt {
         // The task's queue or required labels may have changed since the run was assigned. In that case the worker may no longer qualify,
         // so it must not get the task's new secrets or payload.
         let require = status.map(|status| status.policy.run.placement.require);
-        if run.queue != task.spec.action.queue || require.is_some_and(|new| new != run.policy.placement.require) {
+        let queue = run.call.as_ref().and_then(|call| call.options.queue.as_ref()).or(task.spec.action.queue.as_ref());
+        if run.queue.as_ref() != queue || require.is_some_and(|new| new != run.policy.placement.require) {
             let reason = "its task has got another queue, kind of action or required label".to_owned();
             // Snooze the run, so that it is reassigned according to the task's new queue and labels. A child run cannot move to another
             // worker, so it fails instead.
@@ -87,6 +91,12 @@ impl AssignedAttempt {
                 return Ok(None);
             }
         };
+        let is_polled =
+            || term.registry.session_link(session).is_some_and(|link| link.is_polled.load(Ordering::Relaxed));
+        let mut action = Bytes::from(action);
+        if run.call.is_some() && !(is_large_call(&run) && is_polled()) {
+            fill_in_call(view, &run, &mut action)?;
+        }
         let trace = traces::attempt_trace_context(term, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
@@ -94,7 +104,7 @@ impl AssignedAttempt {
             task_name: task.spec.name.unwrap_or_default(),
             scheduled_at_ms: run.occurrence_time().as_millis(),
             attempt_number: run.attempts_count,
-            action: action.into(),
+            action,
             // Use the policy values that were stored with the attempt, because the task may have changed since the assignment.
             time_limit_ms: attempt.time_limit_ms,
             params,
@@ -147,6 +157,21 @@ impl AssignedAttempt {
             item: CommandWithOrigin::from_leader(command),
         });
     }
+}
+
+/// Whether the run is a call whose arguments are too large to wait in memory. Such a call is not prefetched.
+pub(crate) fn is_large_call(run: &run::Run) -> bool {
+    run.call.as_ref().is_some_and(|call| call.argument_bytes > PAYLOAD_BYTES_MAX as u64)
+}
+
+/// Puts the arguments and the queue of a call into the encoded action of its job.
+pub(super) fn fill_in_call(view: &impl View, call: &run::Run, encoded: &mut Bytes) -> Result<(), StorageFault> {
+    if let Ok(Action::Worker(mut action)) = Action::decode(encoded) {
+        action.payload = call.read_arguments(view)?.unwrap_or_default().into();
+        action.queue = call.queue.clone().unwrap_or_default();
+        *encoded = v1::Action { kind: Some(Action::Worker(action)) }.encode_to_vec().into();
+    }
+    Ok(())
 }
 
 /// Returns the task's encoded action with the run's parameter values filled in, and the list of these values. A parameter that was added

@@ -2,15 +2,15 @@
 //! request key until it is answered.
 
 use crate::faults::FaultFocus;
-use crate::jobs::{JobHistory, random_call};
+use crate::jobs::{JobHistory, new_call, random_job, task_in_queue};
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::ids::{RunId, TaskId};
 use sched_proto::convert;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
-    Action, AtSchedule, ClearSpoolRequest, ClientKey, DequeueRequest, EverySchedule, Failure, FailureKind, InSchedule,
-    ManualSchedule, NowSchedule, Param, PauseRequest, RequestKey, ResumeRequest, SampleAction, Schedule,
-    ShutdownRequest, StartRequest, SubmitRequest, TaskRef, TaskSpec, TaskState, TriggerRequest, action::Kind,
+    Action, AtSchedule, ClearSpoolRequest, ClientKey, DequeueRequest, EnqueueRequest, EverySchedule, Failure,
+    FailureKind, InSchedule, ManualSchedule, NowSchedule, Param, PauseRequest, RequestKey, ResumeRequest, SampleAction,
+    Schedule, ShutdownRequest, StartRequest, SubmitRequest, TaskRef, TaskSpec, TaskState, TriggerRequest, action::Kind,
     request_key, schedule::Form, task_ref,
 };
 use sched_raft::Channel;
@@ -66,9 +66,15 @@ pub(crate) struct ClientHistory {
     pub(crate) busy: AtomicUsize,
     pub(crate) calls: AtomicUsize,
     pub(crate) jobs: JobHistory,
+    /// Whether the application publishes and calls jobs, instead of submitting tasks to its queue.
+    pub(crate) uses_jobs: bool,
 }
 
 impl ClientHistory {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { uses_jobs: seed % 4 == 3, ..Self::default() }
+    }
+
     pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Ordering::SeqCst)
     }
@@ -128,7 +134,7 @@ impl Client {
             sleep(Duration::from_millis(pause)).await;
             // Calls come in bursts, so that some wait.
             while self.chance.chance_permille(400) {
-                self.call_job().await;
+                if self.answers.uses_jobs { self.call_job().await } else { self.submit_to_queue().await }
             }
             match self.chance.next_below(100) {
                 0..55 => self.submit(None).await,
@@ -318,11 +324,31 @@ impl Client {
     }
 
     async fn call_job(&mut self) {
+        let (job, asked_ms) = (random_job(&mut self.chance), self.env.now_ms());
+        let request =
+            EnqueueRequest { request: self.new_request_key(), namespace: String::new(), calls: vec![new_call(job)] };
+        let enqueue = move |mut client: SchedulerClient<Channel>| {
+            let request = request.clone();
+            async move { Ok(client.enqueue(request).await?.into_inner()) }
+        };
+        let run = match self.call("enqueue", enqueue).await {
+            Ok(reply) => RunId::new(TaskId(reply.runs[0].task), reply.runs[0].number),
+            Err(failure) => {
+                return self.env.record_finding(format!("a call of {job} was refused: {}", failure.message));
+            }
+        };
+        self.answers.jobs.record_call(run, asked_ms);
+        if self.operator && self.chance.chance_permille(100) {
+            self.pause_and_resume(run.task).await;
+        }
+    }
+
+    async fn submit_to_queue(&mut self) {
         self.submitted += 1;
         let (mark, asked_ms) = (format!("{}-{}", self.name, self.submitted), self.env.now_ms());
         let request = SubmitRequest {
             request: self.new_request_key(),
-            task: Some(random_call(&mut self.chance, mark.clone())),
+            task: Some(task_in_queue(random_job(&mut self.chance), mark.clone())),
             ..SubmitRequest::default()
         };
         let submit = move |mut client: SchedulerClient<Channel>| {
@@ -332,7 +358,7 @@ impl Client {
         match self.call("call", submit).await {
             // The operator may clear the spool.
             Ok(reply) if reply.state() == TaskState::Spooled => {}
-            Ok(reply) => self.answers.jobs.record_call(TaskId(reply.id), asked_ms),
+            Ok(reply) => self.answers.jobs.record_call(RunId::new(TaskId(reply.id), 1), asked_ms),
             Err(failure) => self.env.record_finding(format!("{mark}: refused: {}", failure.message)),
         }
     }
@@ -386,6 +412,10 @@ impl Client {
         if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
             told.untouched = false;
         }
+        self.pause_and_resume(id).await;
+    }
+
+    async fn pause_and_resume(&mut self, id: TaskId) {
         let request =
             PauseRequest { request: self.new_request_key(), task: task_ref_by_id(id), ..PauseRequest::default() };
         let paused = self

@@ -1,16 +1,21 @@
-//! The jobs of a simulated application, and what must hold for them: keys, limits and rates, and that no call is dropped.
+//! The jobs of a simulated application, and what must hold for them: keys, limits and rates, and that no call is dropped. In some
+//! seeds the application publishes and calls jobs. In the others it submits the same work as tasks in a queue.
 
 use parking_lot::Mutex;
 use sched_core::StorageFault;
-use sched_core::ids::{AttemptToken, RunId, TaskId};
-use sched_core::run::reason::RunReason;
+use sched_core::ids::{AttemptToken, RunId};
+use sched_core::run::reason::{RunReason, StopReason};
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, View, read_record};
-use sched_proto::v1::{Action, NowSchedule, Param, Schedule, TaskSpec, WorkerAction, action, schedule::Form};
+use sched_proto::v1::{
+    Action, ApplyAppRequest, ManualSchedule, NewCall, NowSchedule, Param, Schedule, TaskSpec, WorkerAction, action,
+    schedule::Form,
+};
 use sched_sim::{Environment, Mutant, SeededRng, env};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const QUEUE: &str = "jobs";
+const APP: &str = "shop";
 /// The job that crashes its worker.
 pub(crate) const POISON: &str = "poison";
 /// Starts of the job `rated` in a second.
@@ -18,9 +23,39 @@ const RATE_PER_SECOND: usize = 2;
 /// The jobs, each as often as it is called. A payload is the name of a job.
 const JOBS: [&str; 8] = ["plain", "plain", "plain", "rated", "rated", "single", "keep", "replace"];
 
-/// Returns a random call.
-pub(crate) fn random_call(chance: &mut SeededRng, mark: String) -> TaskSpec {
-    let job = chance.pick(&JOBS).copied().filter(|_| !chance.chance_permille(40)).unwrap_or(POISON);
+/// Returns the name of a random job.
+pub(crate) fn random_job(chance: &mut SeededRng) -> &'static str {
+    chance.pick(&JOBS).copied().filter(|_| !chance.chance_permille(40)).unwrap_or(POISON)
+}
+
+/// Returns a call of a job. Its arguments are the job's name as a JSON string.
+pub(crate) fn new_call(job: &str) -> NewCall {
+    let key = task_in_queue(job, String::new()).name;
+    let (args, replace) = (format!("{job:?}").into(), key.as_deref() == Some("replace"));
+    NewCall { job: format!("{APP}.{job}"), args, key, replace, ..NewCall::default() }
+}
+
+/// Returns the request with which a worker publishes all jobs.
+pub(crate) fn publish_request() -> ApplyAppRequest {
+    let define = |job: &str| {
+        let mut policy = task_in_queue(job, String::new()).policy;
+        policy.retain(|param| param.key != "if_exists");
+        let action = WorkerAction { queue: QUEUE.to_owned(), ..WorkerAction::default() };
+        TaskSpec {
+            name: Some(format!("{APP}.{job}")),
+            description: job.to_owned(),
+            schedule: Some(Schedule { form: Some(Form::Manual(ManualSchedule {})) }),
+            action: Some(Action { kind: Some(action::Kind::Worker(action)) }),
+            policy,
+            ..TaskSpec::default()
+        }
+    };
+    let tasks = BTreeSet::from(JOBS).into_iter().chain([POISON]).map(define).collect();
+    ApplyAppRequest { namespace: "default".into(), app: APP.into(), version: "v1".into(), tasks }
+}
+
+/// Returns a task that does the work of one call of a job.
+pub(crate) fn task_in_queue(job: &str, mark: String) -> TaskSpec {
     let rate = RATE_PER_SECOND * if env().has_mutant(Mutant::RateRaised) { 10 } else { 1 };
     let (name, policy) = match job {
         "rated" => (None, vec![Param::new("group", job), Param::new("rate", format!("{rate}/s"))]),
@@ -30,7 +65,7 @@ pub(crate) fn random_call(chance: &mut SeededRng, mark: String) -> TaskSpec {
         }
         _ => (None, Vec::new()),
     };
-    let action = WorkerAction { queue: QUEUE.to_owned(), payload: job.into(), progress_timeout_ms: None };
+    let action = WorkerAction { queue: QUEUE.to_owned(), payload: job.to_owned().into(), ..WorkerAction::default() };
     TaskSpec {
         name,
         description: mark,
@@ -47,10 +82,10 @@ pub(crate) struct JobHistory(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// The task that stands for each acknowledged call, and when its newest call was made.
-    calls: BTreeMap<TaskId, i64>,
-    /// Newest start of each task.
-    starts: BTreeMap<TaskId, i64>,
+    /// The run that stands for each acknowledged call, and when its newest call was made.
+    calls: BTreeMap<RunId, i64>,
+    /// Newest start of each run.
+    starts: BTreeMap<RunId, i64>,
     /// The job of each attempt that runs.
     running: BTreeMap<AttemptToken, String>,
     /// Attempts of healthy jobs that a crash has ended.
@@ -58,9 +93,9 @@ struct Inner {
 }
 
 impl JobHistory {
-    pub(crate) fn record_call(&self, task: TaskId, asked_ms: i64) {
+    pub(crate) fn record_call(&self, run: RunId, asked_ms: i64) {
         let calls = &mut self.0.lock().calls;
-        let newest = calls.entry(task).or_default();
+        let newest = calls.entry(run).or_default();
         *newest = asked_ms.max(*newest);
     }
 
@@ -71,7 +106,7 @@ impl JobHistory {
             env.record_finding(format!("run {run} starts beside another call of {job}"));
         }
         inner.running.insert(token, job.to_owned());
-        inner.starts.insert(run.task, env.now_ms());
+        inner.starts.insert(run, env.now_ms());
     }
 
     pub(crate) fn record_end(&self, token: AttemptToken, is_crash: bool) {
@@ -85,14 +120,19 @@ impl JobHistory {
     /// number of prefetched attempts.
     pub(crate) fn check(&self, env: &Environment, view: &impl View) -> Result<u64, StorageFault> {
         let (inner, mut rated_ms, mut prefetched) = (self.0.lock(), Vec::new(), 0);
-        for (task, asked_ms) in &inner.calls {
-            let Some(run) = read_record::<Run>(view, &Key::Run(RunId::new(*task, 1)))? else {
-                env.record_finding(format!("the call {task} was acknowledged, and has no run"));
+        for (id, asked_ms) in &inner.calls {
+            let Some(run) = read_record::<Run>(view, &Key::Run(*id))? else {
+                env.record_finding(format!("the call {id} was acknowledged, and has no run"));
                 continue;
             };
             let is_victim = run.attempts.last().is_some_and(|last| inner.victims.contains(&last.token));
             let is_right = match run.state {
-                RunState::Finished => inner.starts.get(task) >= Some(asked_ms) && run.tries == 1,
+                RunState::Finished => inner.starts.get(id) >= Some(asked_ms) && run.tries == 1,
+                // A later call has taken over the work, and that call is checked too.
+                _ if run.reason == RunReason::Stopped(StopReason::Replaced) => {
+                    let next = RunId::new(id.task, id.number + 1);
+                    run.call_key() == Some("replace") && inner.calls.contains_key(&next)
+                }
                 _ => run.reason == RunReason::WorkerLost && !is_victim,
             };
             if !is_right {

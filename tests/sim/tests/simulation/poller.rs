@@ -1,12 +1,14 @@
 //! A simulated worker that polls and prefetches, by the four rules of `docs/reference/http-workers.md`.
 
 use crate::client::ClientHistory;
-use crate::jobs::{POISON, QUEUE};
+use crate::jobs::{POISON, QUEUE, publish_request};
 use crate::recorder::{ProcessStart, Recorder};
 use sched_core::ids::{AttemptToken, RunId};
+use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, VERSION_LABEL};
 use sched_core::workers::lease::stop_and_kill_timeouts;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, attempt_to_wire, lease_from_wire};
+use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_proto::worker::{self as pb, PollReply, PollRequest, Verdict};
 use sched_sim::{Environment, Mutant, Port, SeededRng, client_address, env};
@@ -34,7 +36,7 @@ struct HeldAttempt {
 impl HeldAttempt {
     fn job(&self) -> String {
         match Action::decode(&self.start.action) {
-            Ok(Action::Worker(action)) => String::from_utf8_lossy(&action.payload).into_owned(),
+            Ok(Action::Worker(action)) => String::from_utf8_lossy(&action.payload).trim_matches('"').to_owned(),
             other => panic!("a worker of a queue got {other:?}"),
         }
     }
@@ -60,6 +62,16 @@ fn to_keys<'a>(attempts: impl IntoIterator<Item = &'a pb::Attempt>) -> impl Iter
     read.map(|(run, token)| (token, run))
 }
 
+/// Publishes the application's jobs again and again, as a worker of a library does.
+async fn publish_jobs(host: &str, nodes: u64) {
+    let port = Port::new(host);
+    for node in (1..=nodes).cycle() {
+        let mut client = SchedulerClient::new(port.channel(&client_address(node)));
+        let is_published = matches!(timeout(POLL_TIMEOUT, client.apply_app(publish_request())).await, Ok(Ok(_)));
+        sleep(Duration::from_secs(if is_published { 10 } else { 2 })).await;
+    }
+}
+
 impl Poller {
     /// Starts a worker, which is killed now and then until `faults_end`.
     pub(crate) fn start(
@@ -81,6 +93,9 @@ impl Poller {
             cut_off_until: Instant::now(),
         };
         tokio::spawn(poller.run(host, nodes, faults_end));
+        if history.uses_jobs {
+            tokio::spawn(publish_jobs(host, nodes));
+        }
     }
 
     async fn run(mut self, host: &str, nodes: u64, faults_end: Instant) {
@@ -113,6 +128,11 @@ impl Poller {
             queues: vec![QUEUE.to_owned()],
             ..pb::Hello::default()
         };
+        if self.history.uses_jobs {
+            let own = publish_request();
+            let labels = [(APP_LABEL, own.app), (NAMESPACE_LABEL, own.namespace), (VERSION_LABEL, own.version)];
+            self.hello.labels.extend(labels.map(|(label, value)| (label.to_owned(), value)));
+        }
     }
 
     /// Sends a poll, and gives it up if an attempt ends meanwhile. Returns false if it fails.
@@ -157,6 +177,11 @@ impl Poller {
             self.held.extend(key.map(|key| (key, HeldAttempt { start, ends_at: None })));
         }
         to_keys(&reply.stop).for_each(|key| self.end(key, Verdict::Stopped));
+        for key in to_keys(&reply.recall) {
+            if self.held.get(&key).is_some_and(|held| held.ends_at.is_none()) {
+                self.end(key, Verdict::Stopped);
+            }
+        }
         for key in to_keys(&reply.recorded) {
             self.ended.remove(&key);
         }

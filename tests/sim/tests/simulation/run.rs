@@ -101,7 +101,7 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
         .map(|n| SimWorker::new(format!("w{n}"), nodes.clone(), (focus.slots(), 0), recorder.clone()))
         .collect();
     let seats = actors.iter().cloned().map(WorkerHandle::new).collect();
-    let answers = Arc::new(ClientHistory::default());
+    let answers = Arc::new(ClientHistory::new(seed));
     (1..=chance.range(1, 4)).for_each(|number| Client::start(number, setup.nodes, focus, &answers));
     let far = if chance.chance_permille(300) { chance.range(1, setup.nodes + 1) } else { 0 };
     let targets = FaultInjector { focus, far, env: env.clone(), hosts: hosts.clone(), seats };

@@ -95,7 +95,7 @@ fn find_orphaned_run(
     for (key, value) in view.scan(Table::Runs, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let run: Run = decode_record(Table::Runs, &key, &value)?;
         match run.state {
-            state if run.application_queue().is_some() && !state.is_terminal() => {
+            state if (run.call.is_some() || run.application_queue().is_some()) && !state.is_terminal() => {
                 return Ok(Some(format!("the job {} is {state:?}", run.id)));
             }
             RunState::Running { token, .. } | RunState::Assigned { token, .. } => {

@@ -85,7 +85,7 @@ impl Range {
     }
 }
 
-/// Totals of the minutes that one bar covers.
+/// Totals of the minutes that one bar covers. In the chart of a job, `started` counts ended calls, and `expected` counts arrivals.
 #[derive(Clone, Copy, Default, Debug)]
 struct BarTotals {
     started: u64,
@@ -135,6 +135,57 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
             bar.expected += minute.expected;
         }
     }
+    let sum = |of: fn(&BarTotals) -> u64| bars.iter().map(of).sum::<u64>();
+    let mut words = Vec::new();
+    if !reply.past.is_empty() {
+        words.push(format!(
+            "{}, {} failed",
+            format_count(sum(|bar| bar.started), "start"),
+            format_number(sum(|bar| bar.failed))
+        ));
+    }
+    let without = sum(|bar| bar.gaps);
+    if without > 0 {
+        words.push(format!("{} without a leader", format_count(without, "minute")));
+    }
+    let all_expected = sum(|bar| bar.expected);
+    if all_expected > 0 {
+        words.push(format!("{} expected", format_count(all_expected, "start")));
+    }
+    let kinds = [("ok", "started"), ("no", "failed"), ("out", "no leader"), ("ahead", "planned")];
+    let summary = format!("Starts: {}", words.join("; "));
+    draw_bars(&bars, kinds, ("Runs", per_step), &summary, &draw_time_axis(range, clock, ""))
+}
+
+/// Draws the calls of a job that have arrived, finished and failed in the last hour or day. Arrivals are outlines, so a hollow bar shows
+/// that the backlog has grown.
+pub(crate) fn draw_calls_chart(minutes: &[v1::JobMinute], is_day: bool, clock: &ViewerClock) -> String {
+    let (steps, per_step) = if is_day { (48, 30) } else { (60, 1) };
+    let step_ms = per_step * MINUTE_MS;
+    let to = (clock.now / step_ms + 1) * step_ms;
+    let from = to - steps * step_ms;
+    let mut bars = vec![BarTotals::default(); steps as usize];
+    for minute in minutes.iter().filter(|minute| (from..to).contains(&minute.begins_unix_ms)) {
+        let bar = &mut bars[((minute.begins_unix_ms - from) / step_ms) as usize];
+        // Failures are drawn over the lower part of this bar.
+        bar.started += minute.finished + minute.failed;
+        bar.failed += minute.failed;
+        bar.expected += minute.arrived;
+    }
+    let kinds = [("ok", "finished"), ("no", "failed"), ("", ""), ("open", "arrived")];
+    let axis = draw_time_axis(Range { from, to }, clock, "../");
+    draw_bars(&bars, kinds, ("Calls", per_step.unsigned_abs()), "Calls over time", &axis)
+}
+
+/// Draws a chart in which each bar counts `subject` during `per_step` minutes. `kinds` has the CSS class and the label for `started`,
+/// `failed`, `gaps` and `expected`. Screen readers get `summary` in place of the bars.
+fn draw_bars(
+    bars: &[BarTotals],
+    kinds: [(&str, &str); 4],
+    (subject, per_step): (&str, u64),
+    summary: &str,
+    time_axis: &str,
+) -> String {
     let most = bars.iter().map(|bar| bar.started.max(bar.failed).max(bar.expected)).max();
     let most = 2 * round_up(most.unwrap_or(0).div_ceil(2));
     let height = |value: u64| {
@@ -153,39 +204,15 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
             gaps.add_rectangle(x, 0, 4, bottom);
         }
     }
-    let sum = |of: fn(&BarTotals) -> u64| bars.iter().map(of).sum::<u64>();
-    let mut words = Vec::new();
-    if !reply.past.is_empty() {
-        words.push(format!(
-            "{}, {} failed",
-            format_count(sum(|bar| bar.started), "start"),
-            format_number(sum(|bar| bar.failed))
-        ));
-    }
-    let without = sum(|bar| bar.gaps);
-    if without > 0 {
-        words.push(format!("{} without a leader", format_count(without, "minute")));
-    }
-    let all_expected = sum(|bar| bar.expected);
-    if all_expected > 0 {
-        words.push(format!("{} expected", format_count(all_expected, "start")));
-    }
-    let kinds = [
-        (started, "ok", "started"),
-        (failed, "no", "failed"),
-        (gaps, "out", "no leader"),
-        (expected, "ahead", "planned"),
-    ];
-    let marks: String = kinds.iter().map(|(path, class, _)| path.to_svg(class)).collect();
-    let drawn = kinds.iter().filter(|(path, ..)| !path.0.is_empty());
+    let paths = [started, failed, gaps, expected];
+    let drawn = paths.iter().zip(kinds).filter(|(path, _)| !path.0.is_empty());
+    let marks: String = drawn.clone().map(|(path, (class, _))| path.to_svg(class)).collect();
     let unit = if per_step == 1 { "minute".to_owned() } else { format!("{per_step} minutes") };
     format!(
-        "<figure class=\"starts\"><svg class=\"chart\" role=\"img\" aria-label=\"Starts: {}\">{}<svg viewBox=\"0 0 {} {HEIGHT}\" preserveAspectRatio=\"none\">{marks}</svg></svg>{}{}</figure>",
-        words.join("; "),
+        "<figure class=\"starts\"><svg class=\"chart\" role=\"img\" aria-label=\"{summary}\">{}<svg viewBox=\"0 0 {} {HEIGHT}\" preserveAspectRatio=\"none\">{marks}</svg></svg>{time_axis}{}</figure>",
         draw_value_axis(most, format_number),
-        steps * 4,
-        draw_time_axis(range, clock),
-        draw_legend(&format!("Runs per {unit}"), drawn.map(|(_, class, word)| (*class, *word)))
+        bars.len() * 4,
+        draw_legend(&format!("{subject} per {unit}"), drawn.map(|(_, kind)| kind))
     )
 }
 
@@ -229,8 +256,9 @@ fn draw_dense_band(class: &str, (x, width): (i64, i64)) -> String {
     format!("<path class=\"dense {class}\" d=\"M{x} 13h{width}\"/>")
 }
 
-/// Draws the time labels below a chart. Each label links to the timeline page for the period up to the next label.
-pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock) -> String {
+/// Draws the time labels below a chart. Each label links to the timeline page for the period up to the next label. `up` is the
+/// relative path to `/ui/`.
+pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
     let minutes = range.length() / MINUTE_MS;
     let step = LABEL_STEP_MINUTES.into_iter().find(|step| minutes / step <= LABELS_MAX);
     let step = step.unwrap_or(2880) * MINUTE_MS;
@@ -250,7 +278,7 @@ pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock) -> String {
         }
         let _ = write!(
             labels,
-            "<a href=\"timeline?from={start}&amp;to={end}\"><text x=\"{}.{}%\" y=\"12\">{text}</text></a>",
+            "<a href=\"{up}timeline?from={start}&amp;to={end}\"><text x=\"{}.{}%\" y=\"12\">{text}</text></a>",
             x / 10,
             x % 10
         );
@@ -426,6 +454,15 @@ mod tests {
         assert!(drawn.contains(">8</text>") && drawn.contains(">4</text>"), "{drawn}");
         assert!(drawn.contains("class=\"out\" d=\"M48 0h4v60h-4zM52 0h4v60h-4z\""), "{drawn}");
         assert!(drawn.contains("timeline?from=300000&amp;to=600000"), "{drawn}");
+    }
+
+    #[test]
+    fn calls_chart_ends_with_the_current_minute_and_leaves_out_other_hours() {
+        let minute = |begins_unix_ms| v1::JobMinute { begins_unix_ms, arrived: 6, finished: 2, failed: 1, ran_ms: 0 };
+        let drawn = draw_calls_chart(&[0, HOUR, HOUR + MINUTE_MS].map(minute), false, &clock(HOUR + 1));
+        for bar in ["open\" d=\"M236 0h3v60h-3z\"", "ok\" d=\"M236 30h3v30h-3z\"", "no\" d=\"M236 50h3v10h-3z\""] {
+            assert!(drawn.contains(bar), "{bar}: {drawn}");
+        }
     }
 
     #[test]

@@ -28,6 +28,11 @@ impl Fields {
         !self.get(name).is_empty()
     }
 
+    /// Returns the first value of a field, unless it is blank.
+    pub(crate) fn optional(&self, name: &str) -> Option<String> {
+        self.has(name).then(|| self.get(name).to_owned())
+    }
+
     /// Returns all values of a field.
     pub(crate) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.iter().filter(move |(known, _)| *known == name).map(|(_, text)| text)

@@ -2,7 +2,7 @@
 
 use super::charts::draw_history_strip;
 use super::fields::Fields;
-use super::format::{Html, escape, format_duration};
+use super::format::{Html, escape, format_count, format_duration, format_number};
 use super::request::PageRequest;
 use super::schedule_words::format_interval;
 use sched_core::TaskId;
@@ -27,7 +27,7 @@ pub(crate) fn task_ref_by_id(id: u64) -> Option<v1::TaskRef> {
 
 /// Returns the name of a run's task.
 pub(crate) fn task_name_of_run(run: &v1::Run) -> String {
-    display_name(run.task_name.as_deref(), run.job_title.as_deref(), TaskId(run.id.unwrap_or_default().task))
+    display_name(run.task_name.as_deref(), TaskId(run.id.unwrap_or_default().task))
 }
 
 /// Returns the task's namespace, or an empty string if the namespace is `default`.
@@ -39,8 +39,7 @@ pub(crate) fn non_default_namespace(task: &v1::Task) -> String {
 /// Returns the name of a task.
 pub(crate) fn task_name(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
-    let title = name.is_none().then(|| decode_task_spec(task)?.job_title()).flatten();
-    display_name(name, title.as_deref(), TaskId(task.id))
+    display_name(name, TaskId(task.id))
 }
 
 /// The state of a task as the dashboard shows it. States that need attention sort first.
@@ -63,6 +62,8 @@ impl Condition {
         match task.state() {
             _ if task.pause.is_some() => Self::Paused,
             _ if task.failing_since_unix_ms.is_some() => Self::Failing,
+            _ if task.job.as_ref().is_some_and(|job| job.running > 0) => Self::Running,
+            _ if task.job.as_ref().is_some_and(|job| job.waiting > 0) => Self::Waiting,
             TaskState::Running if !task.waiting => Self::Running,
             TaskState::Running | TaskState::Spooled => Self::Waiting,
             TaskState::Failed => Self::Failed,
@@ -122,12 +123,34 @@ pub(crate) fn last_line_beside_reason(run: &v1::Run) -> String {
     if run.reason.contains(&line) { String::new() } else { line }
 }
 
+/// A number that describes a job: its label, its value, and a note to show below the value.
+type Figure = (&'static str, String, String);
+
+/// Returns the figures of a job. The first three are its numbers of calls.
+fn job_figures(job: &v1::Job, now: i64) -> [Figure; 5] {
+    let age = job.oldest_unix_ms.map_or("None".to_owned(), |due| format_duration(now.abs_diff(due)));
+    let outlook = match job.drained_in_ms {
+        Some(ms) => format!("backlog gone in {}", format_duration(ms)),
+        None if job.waiting > 0 => "backlog not shrinking".to_owned(),
+        None => String::new(),
+    };
+    [
+        ("Waiting", format_number(job.waiting), format_number(job.scheduled) + " due later"),
+        ("Running", format_number(job.running), format_count(job.workers.into(), "worker")),
+        ("Failed", format_number(job.failed), String::new()),
+        ("Longest wait", age, outlook),
+        ("Per minute", format_number(job.arrivals_per_minute) + " new", format_number(job.ends_per_minute) + " ended"),
+    ]
+}
+
 /// A task in a table.
 pub(crate) struct TaskRow {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) namespace: String,
     pub(crate) strip: String,
+    /// Empty unless the task is a job.
+    pub(crate) figures: Vec<Figure>,
     pub(crate) schedule: String,
     pub(crate) next: Html,
     pub(crate) last: Html,
@@ -152,6 +175,7 @@ impl TaskRow {
             name: task_name(task),
             namespace: non_default_namespace(task),
             strip: draw_history_strip(&task.recent),
+            figures: task.job.iter().flat_map(|job| job_figures(job, request.clock.now)).collect(),
             schedule: decode_task_spec(task).map(|spec| describe_schedule_of(request, &spec)).unwrap_or_default(),
             next: relative(next_start(task)),
             last: relative(last_end(task)),
@@ -176,6 +200,8 @@ pub(crate) struct RunRow {
     pub(crate) ran: String,
     pub(crate) worker: String,
     pub(crate) reason: String,
+    /// Beginning of the arguments, if the run is a call.
+    pub(crate) args: Option<String>,
     /// Last line of the output.
     pub(crate) line: String,
     pub(crate) has_action: bool,
@@ -235,6 +261,7 @@ impl RunRow {
             ran: run_duration_ms(request, run).map(format_duration).unwrap_or_default(),
             worker: run.worker.clone(),
             reason: if state == RunState::Finished { String::new() } else { run.reason.clone() },
+            args: run.call.as_ref().map(|call| call.args_preview.clone()),
             line: last_line_beside_reason(run),
             has_action: !action.is_empty() && request.is_allowed(Call::Retry),
             action: format!("{action} {text}"),

@@ -68,7 +68,7 @@ const TABS: [(&str, &str); 8] = [
     ("Now", "M1 8h3l2.5-6 3 12L12 8h3"),
     ("Tasks", "M2 3.5h12V14H2zM2 7h12M5 1.5v3M11 1.5v3"),
     ("Runs", "M4 2l9 6-9 6z"),
-    ("Queues", "M2 3v10M5.5 3v10M9 8h6M12.5 5.5L15 8l-2.5 2.5"),
+    ("Jobs", "M2 3v10M5.5 3v10M9 8h6M12.5 5.5L15 8l-2.5 2.5"),
     ("Timeline", "M2 3h6M5 8h9M3 13h7"),
     ("Workers", "M2 2h12v5H2zM2 9h12v5H2zM5 4.5h1M5 11.5h1"),
     ("Channels", "M2 12h12l-2-3V6a4 4 0 0 0-8 0v3zM7 14.5h2"),

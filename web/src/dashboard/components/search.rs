@@ -19,6 +19,17 @@ use std::collections::BTreeMap;
 /// Default for how far back failed and cancelled runs are listed. The `since` query parameter overrides it.
 const DEFAULT_SINCE: &str = "24h";
 
+/// Value and label of each filter by run state.
+pub(crate) const RUN_STATES: [(&str, &str); 7] = [
+    ("", "All"),
+    ("failed", "Failed"),
+    ("running", "Running"),
+    ("pending", "Waiting"),
+    ("finished", "Finished"),
+    ("terminated", "Cancelled"),
+    ("lost", "Lost"),
+];
+
 /// A parsed search string. A task or run is found only if it matches every field of this struct.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Search {
@@ -68,9 +79,7 @@ pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
     let is_beginning = order == TaskOrder::Name && !fields.has("within");
     let (name, text) = if is_beginning { (search.text, String::new()) } else { (String::new(), search.text) };
     v1::ListTasksRequest {
-        namespace: search
-            .namespace
-            .or_else(|| Some(fields.get("namespace").to_owned()).filter(|name| !name.is_empty())),
+        namespace: search.namespace.or_else(|| fields.optional("namespace")),
         labels: search.labels,
         states: state.into_iter().map(Into::into).collect(),
         order: order.into(),
@@ -133,10 +142,17 @@ pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result
         cursor: fields.get("cursor").to_owned(),
         labels: search.labels,
         worker: search.worker,
-        queue: Some(fields.get("queue").to_owned()).filter(|queue| !queue.is_empty()),
+        queue: fields.optional("queue"),
+        calls: build_call_filter(fields),
         namespace: search.namespace,
         ..Default::default()
     })
+}
+
+/// Returns the filter for the calls of a job, or `None` if the fields set no condition.
+fn build_call_filter(fields: &Fields) -> Option<v1::CallFilter> {
+    let [key, error, cause] = ["key", "error", "cause"].map(|name| fields.optional(name));
+    Some(v1::CallFilter { key, error, cause }).filter(|filter| *filter != v1::CallFilter::default())
 }
 
 pub(crate) fn effective_since(fields: &Fields) -> &str {

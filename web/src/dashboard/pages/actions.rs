@@ -25,7 +25,7 @@ use axum::response::Response;
 use futures::{StreamExt, stream};
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::format_run_id;
-use sched_proto::v1::{self, Resolution, RunChange};
+use sched_proto::v1::{self, CallChange, Resolution, RunChange};
 use tokio::time::Instant;
 
 /// Maximum number of concurrent changes. Concurrent changes share log entries.
@@ -48,6 +48,9 @@ enum ActionKind {
     Backfill,
     History,
     Runs(RunChange, Resolution),
+    Calls(CallChange),
+    /// Overrides the rate of a job. A form without a rate ends the override.
+    Rate,
     Drain,
     Undrain,
     Start,
@@ -91,7 +94,7 @@ impl ActionSpec {
     }
 }
 
-const ACTION_SPECS: [ActionSpec; 20] = [
+const ACTION_SPECS: [ActionSpec; 24] = [
     spec(ActionKind::Run, "run", Task, "started"),
     spec(ActionKind::Pause, "pause", Task, "paused"),
     spec(ActionKind::Resume, "resume", Task, "resumed"),
@@ -107,10 +110,15 @@ const ACTION_SPECS: [ActionSpec; 20] = [
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed"),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished"),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again"),
+    spec(ActionKind::Calls(CallChange::Retry), "retry-calls", Task, "retried"),
+    spec(ActionKind::Calls(CallChange::Dismiss), "dismiss-calls", Task, "dismissed"),
+    spec(ActionKind::Calls(CallChange::Cancel), "cancel-calls", Task, "cancelled")
+        .confirm("Cancel all calls of", "Calls that wait, are due later or run are ended. New calls still run."),
+    spec(ActionKind::Rate, "rate", Task, "rate saved"),
     spec(ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed"),
     spec(ActionKind::RetryQueue, "retry-queue", Queue, "retried"),
     spec(ActionKind::DismissQueue, "dismiss-queue", Queue, "dismissed")
-        .confirm("Dismiss the failed jobs of", "They no longer count as failures. Their runs stay on the page Runs."),
+        .confirm("Dismiss the failed tasks of", "They no longer count as failures. Their runs stay on the page Runs."),
     spec(ActionKind::Drain, "drain", Worker, "drained"),
     spec(ActionKind::Undrain, "undrain", Worker, "given runs again"),
     spec(ActionKind::Start, "start", Scheduler, "started"),
@@ -185,7 +193,7 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_page = ["now", "tasks", "runs", "queues", "timeline", "workers", "cluster"].contains(&page);
+    let is_page = ["now", "tasks", "runs", "jobs", "timeline", "workers", "cluster"].contains(&page);
     if is_page { back.to_owned() } else { "now".to_owned() }
 }
 
@@ -344,6 +352,25 @@ impl Action {
                 return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
             }
             ActionKind::Runs(..) => return Err(Problem::malformed("do", "Runs are changed together.")),
+            ActionKind::Calls(change) => {
+                // The button can name a cause, as in `retry-calls 42 CAUSE`.
+                let cause = fields.get("do").split_whitespace().nth(2).map(str::to_owned);
+                let filter = Some(v1::CallFilter { cause, ..Default::default() });
+                let call = v1::ChangeCallsRequest { request: key, task, change: change.into(), filter };
+                let sweep = request.send(call).await?;
+                let rest = match sweep.skipped {
+                    _ if !sweep.done => " so far. The rest follow in the background",
+                    0 => "",
+                    _ => ". The others are lost, or a later call has their key",
+                };
+                return Ok(format!("{} {done}{rest}.", format_count(sweep.changed, "call")));
+            }
+            ActionKind::Rate => {
+                let patch = serde_json::json!({ "policy": { "rate": fields.optional("rate") } });
+                let definition = Some(v1::apply_request::Definition::Patch(patch.to_string()));
+                let call = v1::ApplyRequest { request: key, task, definition, ..Default::default() };
+                request.send(call).await?.task.and_then(|task| task.spec?.name)
+            }
             ActionKind::Dismiss => {
                 let (namespace, id) = split_namespace(item);
                 request.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
@@ -352,7 +379,7 @@ impl Action {
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
                 let ((namespace, queue), retry) = (split_namespace(item), kind == ActionKind::RetryQueue);
                 let jobs = request.send(v1::SettleQueueRequest { request: key, namespace, queue, retry }).await?.jobs;
-                return Ok(format!("{} {done}.", format_count(jobs, "job")));
+                return Ok(format!("{} {done}.", format_count(jobs, "task")));
             }
             ActionKind::Drain => {
                 request

@@ -27,7 +27,7 @@ const SECTIONS: [(ProblemKind, &str, &str); 6] = [
     (ProblemKind::Waiting, "Waiting for a worker", "workers"),
     (ProblemKind::Missed, "Missed starts", "tasks?show=missed"),
     (ProblemKind::Slow, "Running too long", "runs?state=running"),
-    (ProblemKind::Queue, "Failures in queues", "queues"),
+    (ProblemKind::Queue, "Failures in queues", "jobs#list"),
 ];
 /// The page advises spreading out start times if the busiest minute has at least this many starts, and also has far more starts than an
 /// average minute.
@@ -73,7 +73,7 @@ impl Section {
 }
 
 struct Row {
-    /// HTML id of the row. If the row shows a run, this is the run id.
+    /// HTML id of the row. If the row is about a single run, this is the run id.
     id: String,
     name: String,
     namespace: String,
@@ -174,7 +174,9 @@ impl Row {
                 actions.push(format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>"));
             }
         };
-        if let Some(run) = &run {
+        if let (Some(task), Some(cause)) = (problem.task, &problem.cause) {
+            add_button(true, Call::ChangeCalls, format!("retry-calls {task} {cause}"), "Retry these calls");
+        } else if let Some(run) = &run {
             add_button(problem.can_retry, Call::Retry, format!("retry {run}"), "Retry");
             add_button(!problem.can_dismiss, Call::Cancel, format!("cancel {run}"), "Cancel…");
         }
@@ -188,14 +190,14 @@ impl Row {
         add_button(problem.can_dismiss, Call::DismissProblem, format!("dismiss {item}"), "Dismiss");
         let own_task = problem.task.filter(|_| problem.kind != ProblemKind::Queue.as_str());
         Self {
-            id: run.unwrap_or(item),
+            id: run.filter(|_| problem.cause.is_none()).unwrap_or(item),
             name: problem.name.clone(),
             namespace: Some(problem.namespace.clone()).filter(|name| name != DEFAULT_NAMESPACE).unwrap_or_default(),
             link: own_task.map(|task| format!("tasks/{task}")).unwrap_or_default(),
             since: problem.since_unix_ms.map(|since| request.clock.short_html(since)).unwrap_or_default(),
             text: describe(request, problem),
             last_line: shortened_to(problem.output.lines().last().unwrap_or_default(), 200),
-            can_retry: problem.can_retry && request.is_allowed(Call::Retry),
+            can_retry: problem.can_retry && problem.cause.is_none() && request.is_allowed(Call::Retry),
             actions: Html(actions.join(" ")),
         }
     }

@@ -46,6 +46,7 @@ struct Page {
     output: String,
     no_output: &'static str,
     facts: Vec<DetailRow>,
+    args: String,
     result: String,
     /// One row for each child run, labelled with the child's worker.
     children: Vec<DetailRow>,
@@ -92,7 +93,8 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         reason: run.reason.clone(),
         summary: summary(request, &run),
         lines: match state {
-            RunState::Failed => vec![describe_other_failures(request, &run, &failed)],
+            // The page of a job has the exact numbers of its failed calls.
+            RunState::Failed if run.call.is_none() => vec![describe_other_failures(request, &run, &failed)],
             // For an ended run, the `reason` field above is enough of an explanation.
             _ if is_over => Vec::new(),
             _ => lines,
@@ -123,6 +125,11 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         },
         facts: build_detail_rows(request, &run),
         children: fetch_child_rows(request, &run).await?,
+        args: match &run.call {
+            // Viewers get no arguments, and a finished call keeps only the beginning of large ones.
+            Some(call) if reply.args.is_empty() && call.args_bytes > 0 => format!("{}…", call.args_preview),
+            _ => String::from_utf8_lossy(&reply.args).into_owned(),
+        },
         result: String::from_utf8_lossy(&reply.result).into_owned(),
         success: Html(success.and_then(|success| success.id).map(|id| run_link(request, id)).unwrap_or_default()),
         differences,
@@ -295,11 +302,13 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     let time = |at: Option<i64>| at.map(|at| clock.exact_html(at).0).unwrap_or_default();
     let origin = match run.origin() {
         v1::RunOrigin::Manual => "a request",
+        v1::RunOrigin::Call => "a call",
         v1::RunOrigin::CatchUp => "a catch-up",
         v1::RunOrigin::Backfill => "a backfill",
         v1::RunOrigin::Unspecified | v1::RunOrigin::Schedule | v1::RunOrigin::After => "",
     };
     let needs: Vec<String> = run.needs.iter().map(|needed| run_link(request, *needed)).collect();
+    let call = run.call.clone().unwrap_or_default();
     let texts = [
         ("Due", clock.exact_html(run.scheduled_at_unix_ms).0),
         ("Started", time(run.started_at_unix_ms)),
@@ -310,6 +319,9 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         ("Exit code", run.exit_code.map(|code| code.to_string()).unwrap_or_default()),
         ("Progress", format_progress(run)),
         ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
+        ("Key", escape(call.key())),
+        ("Group key", escape(call.group_key())),
+        ("Expires", time(call.expires_unix_ms)),
         ("Caused by", origin.to_owned()),
         ("Follows", run.follows.map(format_run_id).unwrap_or_default()),
         ("Usually", run.usual_ms.map(format_duration).unwrap_or_default()),

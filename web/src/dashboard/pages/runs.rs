@@ -7,7 +7,7 @@ use crate::dashboard::components::{
     items::{RunRow, run_duration_ms, task_name_of_run},
     renders::PageContent,
     request::PageRequest,
-    search::{build_runs_request, effective_since, group_hash, normalized_reason},
+    search::{RUN_STATES as FILTER_TABS, build_runs_request, effective_since, group_hash, normalized_reason},
     sorting::{ROWS_PER_PAGE, Sorting, cursor_link},
 };
 use crate::problem::Problem;
@@ -29,16 +29,6 @@ const NAMED_TASKS_MAX: usize = 3;
 
 /// Name of the query parameter that holds the selected filter tab.
 const FILTER_FIELD: &str = "state";
-/// Value and label of each tab.
-const FILTER_TABS: [(&str, &str); 7] = [
-    ("", "All"),
-    ("failed", "Failed"),
-    ("running", "Running"),
-    ("pending", "Waiting"),
-    ("finished", "Finished"),
-    ("terminated", "Cancelled"),
-    ("lost", "Lost"),
-];
 
 #[derive(Template)]
 #[template(path = "runs.html")]
@@ -145,11 +135,9 @@ fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
     text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-/// Lists the names of the first few tasks that `runs` belong to. A job without a name is listed under the name of its function. Each name
-/// appears only once.
+/// Lists the names of the first few tasks that `runs` belong to. Each name appears only once.
 fn name_tasks(runs: &[&v1::Run]) -> String {
-    let title = |run: &v1::Run| run.job_title.clone().filter(|_| run.task_name.is_none());
-    let tasks: BTreeSet<_> = runs.iter().map(|run| title(run).unwrap_or_else(|| task_name_of_run(run))).collect();
+    let tasks: BTreeSet<_> = runs.iter().map(|run| task_name_of_run(run)).collect();
     name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX)
 }
 

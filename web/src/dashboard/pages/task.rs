@@ -1,12 +1,16 @@
 //! The page for one task. It shows the task's health, last and next run, and action, followed by its run durations, history and definition.
+//! For a job it shows the backlog, the failures by cause and the calls instead of the last run and the durations.
 
 use crate::dashboard::components::{
-    charts::{DAY_MS, Occurrence, draw_durations},
-    format::{Html, ViewerClock, escape, format_duration, link_addresses},
+    charts::{DAY_MS, Occurrence, draw_calls_chart, draw_durations},
+    fields::Fields,
+    format::{Html, ViewerClock, escape, format_duration, format_number, link_addresses},
     items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id},
     renders::PageContent,
     request::PageRequest,
     run_form::RunForm,
+    search::{RUN_STATES, build_runs_request},
+    sorting::cursor_link,
     task_form::{shell_script, to_document, to_yaml},
 };
 use crate::problem::Problem;
@@ -28,12 +32,14 @@ const HISTORY_LINES_MAX: usize = 20;
 /// Maximum number of unfinished runs shown at the top of the page.
 const RUNS_UNDER_WAY_MAX: usize = 2;
 /// Fields of the task definition that are shown beside the task's action, as pairs of label and field name.
-const SHOWN_FIELDS: [(&str, &str); 6] = [
+const SHOWN_FIELDS: [(&str, &str); 8] = [
     ("Owner", name::OWNER),
     ("User", name::ACTION_USER),
     ("Worker", "policy.require"),
     ("Tries", "policy.tries"),
     ("Time limit", "policy.time_limit"),
+    ("Group", "policy.group"),
+    ("Rate", "policy.rate"),
     ("Notifies", "policy.notify"),
 ];
 /// Number of future occurrences to list.
@@ -48,6 +54,10 @@ const CLOCK_CHANGES_HORIZON_MS: i64 = 60 * DAY_MS;
 struct Page {
     up: String,
     task: TaskRow,
+    job: Option<v1::Job>,
+    query: Fields,
+    /// Link to the next page of a job's calls.
+    more: Html,
     may_run: bool,
     run_form: Option<RunForm>,
     may_change: bool,
@@ -67,7 +77,8 @@ struct Page {
     policies: Vec<(&'static str, String)>,
     zone: String,
     lines: Vec<String>,
-    durations: String,
+    /// The chart of a job's calls, or of another task's durations.
+    chart: String,
     next: Vec<Html>,
     clock_changes: Vec<String>,
     history: Vec<HistoryLine>,
@@ -88,17 +99,29 @@ struct HistoryLine {
 
 pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
     let reply = request.fetch_task(task).await?;
-    let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
-    let (lines, runs, ahead, revisions) = tokio::try_join!(
+    let task = reply.task.unwrap_or_default();
+    let (id, query, is_job) = (task.id.to_string(), &request.query, task.job.is_some());
+    // Only the page of a job has filters.
+    let (filter, limit) = if is_job { (query, HISTORY_LINES_MAX as u32) } else { (&Fields::default(), RUNS_MAX) };
+    let list = v1::ListRunsRequest { limit, ..build_runs_request(&filter.with("task", &id), &request.clock)? };
+    // Ledger lines match no filter.
+    let is_filtered = list.calls.is_some() || filter.has("state") || filter.has("cursor");
+    let ledger = if is_filtered { Vec::new() } else { reply.ledger };
+    let (lines, v1::ListRunsReply { runs, cursor }, ahead, revisions) = tokio::try_join!(
         request.explain(Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
-        request.fetch_newest_runs(Some(task.id), &[], RUNS_MAX),
+        request.read_local(list),
         fetch_upcoming(request, &task),
         request.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
     )?;
     let (clock, document) = (&request.clock, to_document(&task)?);
-    let marks = build_chart_marks(request, &runs, &ledger);
+    let chart = match &task.job {
+        Some(job) => draw_calls_chart(&job.minutes, query.has("day"), clock),
+        None => draw_durations(&build_chart_marks(request, &runs, &ledger), clock),
+    };
     let mut history = build_history(request, task.id, &runs, ledger);
-    history.truncate(HISTORY_LINES_MAX);
+    if !is_job {
+        history.truncate(HISTORY_LINES_MAX);
+    }
     let since = task.pause.as_ref().map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
     let last = runs.iter().filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
     let under_way = runs.iter().rev().filter(|run| run.ended_at_unix_ms.is_none());
@@ -107,10 +130,11 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         up: request.up.clone(),
         task: TaskRow::new(request, &task),
         run_form: RunForm::dialog(request, &task),
-        may_run: request.is_allowed_for(Call::Trigger, &task),
+        // A run on request has no arguments, and only a job with a schedule is known to need none.
+        may_run: !(is_job && document.has(name::SCHEDULE_MANUAL)) && request.is_allowed_for(Call::Trigger, &task),
         may_change: request.is_allowed_for(Call::Pause, &task),
         may_delete: request.is_allowed_for(Call::DeleteHistory, &task),
-        is_periodic: task.periodic,
+        is_periodic: task.periodic && !document.has(name::SCHEDULE_MANUAL),
         has_movable_start: !document.has(name::SCHEDULE_CRON) && !document.has(name::SCHEDULE_MANUAL),
         condition: Condition::of(&task),
         pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
@@ -123,7 +147,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         zone: clock.name.clone(),
         // Skip the first line of the explanation, because the page already shows the task's name, schedule and state.
         lines: lines.into_iter().skip(1).collect(),
-        durations: draw_durations(&marks, clock),
+        chart,
         next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
         clock_changes: describe_daylight_saving_effects(request, &task),
         history,
@@ -134,6 +158,9 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
             .into_iter()
             .map(|revision| (clock.short_html(revision.at_unix_ms), revision))
             .collect(),
+        query: query.clone(),
+        more: cursor_link(query, &id, &cursor, "Older calls"),
+        job: task.job,
     };
     PageContent::new(&page.task.name, &page)
 }
@@ -230,7 +257,7 @@ fn build_history(request: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec
     };
     let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
     let oldest =
-        runs.last().filter(|_| runs.len() >= RUNS_MAX as usize).map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
+        runs.last().filter(|_| runs.len() >= HISTORY_LINES_MAX).map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
     let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(request, task, line));
     lines.extend(of_ledger.filter(|line| line.due >= oldest));
     lines.sort_by_key(|line| std::cmp::Reverse(line.due));

@@ -101,7 +101,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         query: fields.get("q").to_owned(),
         ranges: Html(range_links(request, range)),
         minutes,
-        axis: draw_time_axis(range, clock),
+        axis: draw_time_axis(range, clock, ""),
         rows: reply.tasks.iter().map(|task| task_row(task, range, clock.now)).collect(),
         more: format_count(reply.tasks.len() as u64, "task") + hint,
         has_lateness: wants_lateness,
@@ -127,7 +127,7 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     }
     Row {
         id: task.id,
-        name: display_name(task.name.as_deref(), None, TaskId(task.id)),
+        name: display_name(task.name.as_deref(), TaskId(task.id)),
         link: match &task.queue {
             Some(queue) => runs_filter(&task.namespace, queue).to_url("runs"),
             None => format!("tasks/{}", task.id),

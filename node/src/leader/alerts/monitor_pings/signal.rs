@@ -8,7 +8,7 @@ use sched_core::ids::RunId;
 use sched_core::run::reason::RunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
-use sched_core::trace::TraceContext;
+use sched_core::task::trace::TraceContext;
 use sched_core::{StorageFault, Timestamp};
 
 /// A ping to a monitoring service.

@@ -6,6 +6,7 @@ use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::alerts::notice::{Event, Notification, Stage};
 use sched_core::alerts::problem::ProblemKind;
+use sched_core::alerts::report::Incident;
 use sched_core::hash::identity_hash;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::schedule::Zones;
@@ -48,7 +49,9 @@ impl Item {
             Ok(instant) => instant.to_zoned(zone.clone()).strftime("%H:%M %Z (%-d %b)").to_string(),
             Err(_) => at.to_string(),
         };
-        let url = match (report.run, report.task) {
+        // Failed calls are retried on the page of their job.
+        let is_about_job = matches!(report.incident, Incident::CallsFailed { .. } | Incident::CallsSettled(_));
+        let url = match (report.run.filter(|_| !is_about_job), report.task) {
             (Some(run), _) => format!("{dashboard}/runs/{run}"),
             (_, Some(task)) => format!("{dashboard}/tasks/{task}"),
             _ => format!("{dashboard}/now"),

@@ -1,5 +1,6 @@
-//! Finds the [problems](sched_core::alerts::problem) that `apply` cannot see: alarms, runs without a worker, stalled queues, and runs that
-//! take too long. This module also reviews all open problems, to send reminders and to notify newly added receivers.
+//! Finds the [problems](sched_core::alerts::problem) that `apply` cannot see: alarms, runs without a worker, stalled queues and jobs,
+//! workers that disagree on a job, and runs that take too long. This module also reviews all open problems, to send reminders and to notify
+//! newly added receivers.
 //!
 //! Problems are part of the replicated state, so a new leader does not announce them again. Each round of checks reads only one page from
 //! each large table.
@@ -14,6 +15,7 @@ use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
 use sched_core::command::Command;
 use sched_core::explain::describe_worker_requirements;
+use sched_core::jobs::ReleaseId;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
 use sched_core::plan::WorkerRequirements;
 use sched_core::run::WaitReason::Ready;
@@ -22,8 +24,8 @@ use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{Key, Pair, Table, View, decode_record, keys};
 use sched_core::task::{OccurrenceOutcome, RecentActivity};
 use sched_core::{StorageFault, Timestamp};
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -37,6 +39,8 @@ const WAIT_MS_MAX: i64 = 5 * 60_000;
 /// The leader opens a problem only after it has observed for this long that a run has no suitable worker. The run's age alone would be
 /// misleading: workers need time to reconnect after an election, and a retried run keeps its old due time.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// Workers may disagree on the definition of a job for this long, which is enough for a rolling deployment.
+const DISAGREEMENT_MS_MAX: i64 = 10 * 60_000;
 /// A run counts as slow if it takes twice its usual time, and also exceeds its usual time by at least this margin.
 const SLOW_MARGIN_MS: u64 = 30_000;
 /// Number of records read from each large table in one round of checks.
@@ -118,10 +122,10 @@ impl Observer {
                 inspect_run(&view, &run, now, has_worker, &mut found)?;
             }
         }
+        find_disagreements(&view, now, &mut found)?;
         let advanced = std::mem::take(&mut *term.advanced_lines.lock());
         if meta.shutdown.is_none() {
-            // Also scan the index of unfinished runs, because no other index lists all runs that are snoozed, prefetched, or waiting for
-            // another run.
+            // Also scan the index of unfinished runs, because no other index lists all runs that are prefetched or wait for another run.
             let page = next_page(&view, Table::Running, keys::Unfinished::all(), &mut self.next_unfinished)?;
             self.lines.update(&view, &page, &known, &advanced, now)?;
             for (id, report) in self.lines.report_stalls(&view, &known, now, has_worker)? {
@@ -237,6 +241,29 @@ fn read_unserved_runs(
     Ok(entries)
 }
 
+/// Adds a finding for each job that the workers of two releases have defined differently for too long.
+fn find_disagreements(view: &impl View, now: Timestamp, found: &mut Findings) -> Result<(), StorageFault> {
+    let jobs = state::job_ids(view)?;
+    let sessions = if jobs.is_empty() { Vec::new() } else { state::sessions(view)? };
+    let live: BTreeSet<_> = sessions.iter().filter_map(|(_, session)| ReleaseId::of_worker(&session.labels)).collect();
+    for task in jobs {
+        let status = state::read_task_status(view, task)?.filter(|status| !status.state.is_ended());
+        let Some(status) = status else { continue };
+        let mut releases = status.job.iter().flat_map(|job| &job.releases).filter(|release| live.contains(&release.id));
+        if let Some(oldest) = releases.next()
+            && let Some(other) = releases.find(|release| release.definition != oldest.definition)
+            && now.millis_since(other.since) >= DISAGREEMENT_MS_MAX
+        {
+            let message = format!("keeps its old options: its workers have disagreed on them since {}.", other.since);
+            let advice = "stop the workers of the outdated version (`schedcli workers`)".to_owned();
+            let id = ProblemId::new(ProblemKind::Waiting, &status.namespace, format!("{task}-versions"));
+            let report = Report::for_task(view, task, Incident::Observed { message, advice })?;
+            found.insert(id, (report, WORKER_GRACE_PERIOD));
+        }
+    }
+    Ok(())
+}
+
 /// Adds a finding if a run has been waiting or running for too long. If this applies to several runs of a task, only the first run is
 /// reported.
 fn inspect_run(
@@ -253,9 +280,16 @@ fn inspect_run(
         (RunState::Pending(Ready), _) if now.millis_since(run.scheduled_at) >= WAIT_MS_MAX && !has_worker(run) => {
             let (due, wanted) = (run.scheduled_at, describe_worker_requirements(run));
             let text = format!("was due at {due} and cannot start: no worker{wanted} is connected.");
-            let advice = "start such a worker, or correct the task";
+            let advice = match run.releases {
+                Some(_) => {
+                    "start a worker whose code has this job, in this namespace; if the job was renamed or removed, cancel its calls"
+                }
+                None => "start such a worker, or correct the task",
+            };
             (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice)
         }
+        // A call has no usual duration, because its work depends on its arguments.
+        _ if run.call.is_some() => return Ok(()),
         // Skip prefetched attempts, because their start time is unknown. A prefetched attempt is sent to a worker before the worker has a
         // free slot.
         (RunState::Running { .. }, Some(attempt)) if !attempt.is_prefetched && status.shared_queue().is_none() => {
@@ -333,6 +367,35 @@ mod tests {
             let mut recent = RecentActivity { usual_ms: usual_s.map(|s| s * 1000), ..RecentActivity::default() };
             recent.strip.push(last);
             assert_eq!(describe_slowness(ran_s * 1000, &recent).is_some(), is_slow, "{ran_s} s, usually {usual_s:?}");
+        }
+    }
+
+    #[test]
+    fn releases_with_workers_may_disagree_for_ten_minutes() {
+        use crate::testing::{TestState, calls_command, session_open_command};
+        use sched_core::ids::{TaskId, TaskRef};
+        use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, Release, VERSION_LABEL};
+        let mut state = TestState::default();
+        state.apply(0, calls_command("shop.send", &[], 1, 2));
+        for (number, definition, has_worker, expected) in
+            [(1, 7, true, 0), (2, 7, true, 0), (3, 8, false, 0), (4, 8, true, 1)]
+        {
+            let (version, mut open) = (format!("v{number}"), session_open_command());
+            if has_worker && let Command::SessionOpen { worker, journal, labels, .. } = &mut open {
+                let own = [(APP_LABEL, "shop"), (NAMESPACE_LABEL, "default"), (VERSION_LABEL, version.as_str())];
+                labels.extend(own.map(|(label, value)| (label.to_owned(), value.to_owned())));
+                (*worker, *journal) = (version.clone(), number);
+                state.apply(0, open);
+            }
+            let add =
+                Some(Release { id: ReleaseId::new("default", "shop", &version), definition, since: Timestamp::EPOCH });
+            let task = TaskRef::Id(TaskId(1));
+            state.apply(0, Command::Publish { task, add, remove: Vec::new(), policy: None, retires: false });
+            for (now_ms, expected) in [(DISAGREEMENT_MS_MAX - 1, 0), (DISAGREEMENT_MS_MAX, expected)] {
+                let mut found = Findings::new();
+                find_disagreements(&state.tables, Timestamp::from_millis(now_ms), &mut found).unwrap();
+                assert_eq!(found.len(), expected, "{version} at {now_ms}");
+            }
         }
     }
 }

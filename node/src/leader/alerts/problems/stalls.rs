@@ -1,11 +1,12 @@
 //! Detects stalled application queues. A queue is stalled if due runs have been waiting for five minutes and no run has ended in that time.
+//! Each job counts as a queue of its own.
 //!
 //! A stall has too many possible causes to test for each of them. For example, a worker can be connected and still get nothing done. A run
 //! waits in a [line](Run::queue_line), which is its queue or its group. For each line, one waiting run is remembered as the *witness*, so
 //! that a check need not read the whole backlog.
 //!
 //! The problem stays open until no run is waiting, or until runs have kept ending for five minutes. Otherwise a backlog of long or
-//! rate-limited jobs would open and close the problem for every run.
+//! rate-limited runs would open and close the problem for every run.
 //!
 //! A new leader restarts the five-minute timer, but keeps the open problems.
 
@@ -15,17 +16,13 @@ use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
 use sched_core::ids::RunId;
 use sched_core::plan::WorkerRequirements;
-use sched_core::run::WaitReason::{Blocked, Delayed, Ready, Successor};
-use sched_core::run::reason::RunReason;
-use sched_core::run::{Attempt, AttemptEnd, Run, RunState};
-use sched_core::tables::{Pair, Table, View, keys};
+use sched_core::run::WaitReason::{Blocked, Ready, Successor};
+use sched_core::run::{Run, RunState};
+use sched_core::tables::{GroupCapacity, Key, Pair, Table, View, keys, read_record};
 use sched_core::text::shortened_to;
 use sched_core::{StorageFault, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A snoozed run counts as waiting if its next start is within this many milliseconds of the current time. A worker that does not recognize
-/// a job snoozes it for half this duration, so such jobs count as waiting.
-const SHORT_SNOOZE_MS_MAX: i64 = 10_000;
 /// Limits for a stall report: how many runs in progress are read, and how many of them are listed by name.
 const HOLDERS_READ_MAX: usize = 2000;
 const HOLDERS_NAMED_MAX: usize = 3;
@@ -38,9 +35,6 @@ pub(super) struct Lines(BTreeMap<u64, Line>);
 
 struct Line {
     witness: RunId,
-    /// The reason why the last attempt of the `witness` run ended. It is copied here because the run's record has no reason while the next
-    /// attempt is running.
-    reason: String,
     /// Start of the current period without progress. Since this time, the queue or group has had waiting runs, but none of its runs has
     /// ended.
     since: Timestamp,
@@ -91,7 +85,7 @@ impl Lines {
             let Some(id) = id.filter(|id| !self.0.contains_key(id)) else {
                 continue;
             };
-            if self.0.len() < 2 * OBSERVED_PER_KIND_MAX && is_waiting(view, run, now)? {
+            if self.0.len() < 2 * OBSERVED_PER_KIND_MAX && is_waiting(view, run)? {
                 let since = match before.get(&id) {
                     Some(line) => line.since.min(now),
                     None if reported.contains(&run.id) => now.plus_millis(-WAIT_MS_MAX),
@@ -102,11 +96,7 @@ impl Lines {
                 } else {
                     before.get(&id).and_then(|line| line.resumed_at)
                 };
-                let reason = match before.get(&id) {
-                    Some(line) if line.witness == run.id && run.reason == RunReason::None => line.reason.clone(),
-                    _ => shortened_to(&run.reason.to_string(), REASON_CHARS_MAX),
-                };
-                let mut line = Line { witness: run.id, reason, since, resumed_at };
+                let mut line = Line { witness: run.id, since, resumed_at };
                 if advanced.contains(&id) {
                     line.advance(now);
                 }
@@ -134,7 +124,8 @@ impl Lines {
         for line in stalled {
             let found = state::read_run(view, line.witness)?.zip(state::read_task_status(view, line.witness.task)?);
             let Some((run, status)) = found else { continue };
-            if !queues.insert(run.queue_line()) || run.state.is_ready() && !has_worker(&run) {
+            let is_paused = run.call.is_some() && status.pause.is_some();
+            if is_paused || !queues.insert(run.queue_line()) || run.state.is_ready() && !has_worker(&run) {
                 continue;
             }
             let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
@@ -143,7 +134,7 @@ impl Lines {
                     Some(problem.report.clone())
                 }
                 (true, _) => Some(describe_stall(view, &run, line)?),
-                (false, _) => known.iter().find(|problem| problem.id == id).map(|_| describe_recovery(&run)),
+                (false, _) => known.iter().any(|problem| problem.id == id).then_some(describe_recovery(view, &run)?),
             };
             reports.extend(report.map(|report| (id, report)));
         }
@@ -157,30 +148,36 @@ fn is_reported_as_recovering(view: &impl View, run: &Run, known: &[Problem]) -> 
     Ok(known.iter().any(|problem| problem.report.run.is_none() && Some(&problem.id) == id.as_ref()))
 }
 
-/// Whether a run is due but makes no progress. Paused runs and retry delays do not count, because those waits are intended.
-fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, StorageFault> {
-    let is_snooze_near = |attempt: &Attempt, start: Timestamp| {
-        attempt.ended == Some(AttemptEnd::Snoozed) && now.millis_since(start).abs() <= SHORT_SNOOZE_MS_MAX
-    };
+/// Whether a run is due but makes no progress. Pauses, delays and the rate limit of a job do not count, because those waits are intended.
+fn is_waiting(view: &impl View, run: &Run) -> Result<bool, StorageFault> {
     Ok(match (run.state, &run.attempts[..]) {
+        (RunState::Pending(Blocked), _) if run.releases.is_some() => {
+            let Some(group) = &run.policy.group else { return Ok(false) };
+            let capacity = read_record(view, &Key::Group(&run.namespace, &group.name))?;
+            capacity.is_some_and(|capacity: GroupCapacity| capacity.taken >= u64::from(group.limit))
+        }
         (RunState::Pending(Ready | Blocked | Successor) | RunState::Assigned { .. }, _) => true,
-        (RunState::Pending(Delayed { until }), [.., last]) => is_snooze_near(last, until.max(now)),
         (RunState::Running { session, .. }, [only]) if only.is_prefetched => {
             let slots = state::session(view, session)?.map_or(0, |session| session.slots as usize);
             let (from, to) = keys::Running::with(session).all();
             view.scan(Table::Running, &from, &to, slots + 1)?.len() > slots
         }
-        (RunState::Running { .. }, [.., previous, last]) => is_snooze_near(previous, last.assigned_at),
         _ => false,
     })
 }
 
 /// Returns the report for a queue that is making progress again after a stall. The report names no run, so it need not be rewritten when
 /// the waiting runs change.
-fn describe_recovery(witness: &Run) -> Report {
+fn describe_recovery(view: &impl View, witness: &Run) -> Result<Report, StorageFault> {
     let message =
         "has stood still, and moves again. This is over when no run waits, or after five minutes of progress.";
-    Report { queue: witness.queue.clone(), task: Some(witness.id.task), ..Report::observed(message, "") }
+    report_line(view, witness, Report::observed(message, "").incident)
+}
+
+/// Returns a report about the job of `witness`, or else about its queue.
+fn report_line(view: &impl View, witness: &Run, incident: Incident) -> Result<Report, StorageFault> {
+    let queue = witness.queue.clone().filter(|_| witness.releases.is_none());
+    Ok(Report { queue, ..Report::for_task(view, witness.id.task, incident)? })
 }
 
 fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report, StorageFault> {
@@ -202,14 +199,11 @@ fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report
         Some(worker) if holders.is_empty() => format!(" Its workers, such as {worker}, run nothing."),
         Some(_) => format!(" {held} held by {}.", name_holders(view, &witness.namespace, holders)?),
     };
-    if !line.reason.is_empty() {
-        text += &format!(" Its last attempt: {}.", line.reason);
+    let reason = shortened_to(&witness.reason.to_string(), REASON_CHARS_MAX);
+    if !reason.is_empty() {
+        text += &format!(" Its last attempt: {reason}.");
     }
-    Ok(Report {
-        queue: witness.queue.clone(),
-        run: Some(witness.id),
-        ..Report::for_task(view, witness.id.task, Incident::Stalled(text))?
-    })
+    Ok(Report { run: Some(witness.id), ..report_line(view, witness, Incident::Stalled(text))? })
 }
 
 /// Returns the workers that could take the waiting run `witness`, and the other runs that occupy these workers' slots.
@@ -258,12 +252,8 @@ mod tests {
             (&[10, 11, 20, 21], true),
             (&[10, 13, 15], false),
         ] {
-            let mut line = Line {
-                witness: RunId::new(TaskId(1), 1),
-                reason: String::new(),
-                since: Timestamp::from_millis(0),
-                resumed_at: None,
-            };
+            let mut line =
+                Line { witness: RunId::new(TaskId(1), 1), since: Timestamp::from_millis(0), resumed_at: None };
             for minute in end_minutes {
                 line.advance(Timestamp::from_millis(minute * 60_000));
             }

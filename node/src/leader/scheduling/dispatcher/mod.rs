@@ -19,6 +19,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ready::{PlannedAssignment, ReadyList};
 use sched_core::command::{Command, CommandWithOrigin, Reply};
+use sched_core::limits::{ENTRY_BYTES_MAX, RESULT_BYTES_MAX};
 use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_raft::ProposeError;
@@ -133,8 +134,10 @@ fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Res
     }
     let view = shared.replica.shared_view();
     for report in &round.reports {
-        let task = report.run.task;
-        if report.kind != ReportKind::Ended || shared.watchers.is_watched(task) || blocks_other_runs(&view, report)? {
+        if report.kind != ReportKind::Ended
+            || shared.watchers.is_watched(report.run)
+            || blocks_other_runs(&view, report)?
+        {
             return Ok(true);
         }
     }
@@ -142,10 +145,9 @@ fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Res
 }
 
 fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
-    let status = state::read_task_status(view, report.run.task)?;
-    Ok(status.is_some_and(|task| {
-        task.dependents > 0 || task.is_needed || !task.deferred.is_empty() || task.policy.run.group.is_some()
-    }))
+    let Some(task) = state::read_task_status(view, report.run.task)? else { return Ok(false) };
+    let has_key = task.job.is_some() && state::read_run(view, report.run)?.is_some_and(|run| run.call_key().is_some());
+    Ok(has_key || task.dependents > 0 || task.is_needed || !task.deferred.is_empty() || task.policy.run.group.is_some())
 }
 
 /// Updates the slots and the ready list with all pending effects. `first` holds effects that the caller has already taken from the channel.
@@ -204,7 +206,17 @@ fn plan_dispatch_batch(
     list: &mut ReadyList,
     waiting: &mut Vec<Report>,
 ) -> DispatchBatch {
-    let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_PER_BATCH_MAX)).collect();
+    // Take only about one log entry of large results, because the batch's assignments wait for them. Small results overtake the rest.
+    let mut room = ENTRY_BYTES_MAX;
+    let fits = |report: &mut Report| match &report.item.command {
+        Command::Complete { result, .. } if result.result.len() > RESULT_BYTES_MAX => {
+            let has_room = room > 0;
+            room = room.saturating_sub(result.result.len());
+            has_room
+        }
+        _ => true,
+    };
+    let reports: Vec<Report> = waiting.extract_if(.., fits).take(REPORTS_PER_BATCH_MAX).collect();
     // Free the slots of the ended attempts now, so that this batch can reuse them. Reuse is safe, because the slots are already free on the
     // worker, and the batch's reports are applied before its assignments.
     for report in reports.iter().filter(|report| report.kind.ends_attempt()) {

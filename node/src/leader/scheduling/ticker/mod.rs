@@ -602,8 +602,7 @@ fn immediately_assignable_runs(
         _ => 0,
     };
     let (task, created) = (item.task, status.runs_created);
-    let demands = || WorkerRequirements::for_new_run(&status.namespace, status.queue.as_deref(), &policy.placement);
-    (1..=count as u64).map(move |n| (RunId::new(task, created + n), demands()))
+    (1..=count as u64).map(move |n| (RunId::new(task, created + n), WorkerRequirements::for_task(status)))
 }
 
 #[cfg(test)]

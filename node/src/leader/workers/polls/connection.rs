@@ -7,21 +7,23 @@ use crate::leader::LeaderTerm;
 use crate::leader::workers::link::Link;
 use crate::leader::workers::registry::HEARTBEAT_INTERVAL;
 use crate::leader::workers::sessions::{WorkerConnection, open_session};
+use crate::leader::workers::starts::{fill_in_call, is_large_call};
 use crate::shared::StopOnFault;
 use crate::{state, status};
 use prost::Message as _;
 use sched_core::Timestamp;
 use sched_core::apply::decide_held_attempt_action;
 use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
-use sched_core::run::queue::Isolation;
+use sched_core::run::queue::{ACTION_KIND_QUEUE_PREFIX, Isolation, NODE_QUEUE};
 use sched_core::run::{Run, RunState};
-use sched_core::workers::session::{ACTION_KIND_QUEUE_PREFIX, HeldAttemptAction, NODE_QUEUE};
+use sched_core::workers::session::HeldAttemptAction;
 use sched_proto::convert;
 use sched_proto::convert::worker::{attempt_from_wire, attempt_to_wire};
 use sched_proto::v1::FailureKind;
 use sched_proto::worker::{self as pb, Attempt, FromWorker, Hello, PollReply, PollRequest, ToWorker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -31,7 +33,7 @@ use tonic::Status;
 /// outlast two such waits: the lease starts when the worker sends a poll, and is renewed only by the reply to the following poll.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Maximum total size of the runs that one poll reply tells a worker to start. The limit lets the reply arrive in time even over a slow
-/// network. The remaining runs are sent in the next reply.
+/// network. The remaining runs are sent in the next reply. Large calls are counted apart, so that they hold back no other run.
 const START_BYTES_MAX: usize = 256 * 1024;
 /// A run that must execute alone waits at most this long for its worker's other runs to end. The worker's free slots stay unused meanwhile.
 const LONE_RUN_WAIT_MS_MAX: i64 = 60_000;
@@ -121,6 +123,8 @@ pub(super) struct PolledConnection {
     running: BTreeSet<AttemptKey>,
     /// Attempts that the worker must stop. The value is true once a reply has told the worker so.
     stopping: BTreeMap<AttemptKey, bool>,
+    /// Attempts that the worker must give back unless they have started. The value is as for `stopping`.
+    recalled: BTreeMap<AttemptKey, bool>,
     recorded: BTreeSet<AttemptKey>,
     readers: OutputReaders,
 }
@@ -135,6 +139,7 @@ impl Drop for PolledConnection {
 impl PolledConnection {
     pub(super) async fn open(term: Arc<LeaderTerm>, caller: &Caller, poll: &Poll) -> Result<Self, Status> {
         let (link, messages) = Link::new();
+        link.is_polled.store(true, Ordering::Relaxed);
         let hello = Hello { held: poll.running.union(&poll.ended).map(to_wire).collect(), ..poll.hello.clone() };
         let opened = open_session(&term, caller, hello, &link).await;
         Ok(Self {
@@ -148,6 +153,7 @@ impl PolledConnection {
             offered: BTreeMap::new(),
             running: poll.running.clone(),
             stopping: BTreeMap::new(),
+            recalled: BTreeMap::new(),
             recorded: BTreeSet::new(),
             readers: OutputReaders::new(link),
         })
@@ -221,7 +227,9 @@ impl PolledConnection {
             }
         }
         self.offered.retain(|key, _| !poll.lists(key));
-        self.stopping.retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
+        for orders in [&mut self.stopping, &mut self.recalled] {
+            orders.retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
+        }
         self.recorded.retain(|key| poll.ended.contains(key));
         let tails = std::mem::take(&mut poll.request.outputs);
         let tails: BTreeMap<_, _> = tails.iter().flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
@@ -276,8 +284,10 @@ impl PolledConnection {
             let unlisted = keys(&run.attempt).find(|key| !poll.lists(key));
             self.offered.extend(unlisted.map(|key| (key, run)));
         }
-        for key in keys(&message.kills).filter(|key| poll.running.contains(key) || self.offered.contains_key(key)) {
-            self.stopping.entry(key).or_default();
+        for (attempts, orders) in [(&message.kills, &mut self.stopping), (&message.recalls, &mut self.recalled)] {
+            for key in keys(attempts).filter(|key| poll.running.contains(key) || self.offered.contains_key(key)) {
+                orders.entry(key).or_default();
+            }
         }
         for request in message.output_requests {
             self.readers.add(&self.term.replica.shared_view(), request, &poll.running);
@@ -286,13 +296,14 @@ impl PolledConnection {
 
     /// Whether there is anything new to tell the worker, apart from runs to start.
     fn has_news(&self) -> bool {
-        !self.recorded.is_empty() || self.stopping.values().any(|is_told| !is_told) || self.readers.has_new()
+        let has_order = self.stopping.values().chain(self.recalled.values()).any(|is_told| !is_told);
+        !self.recorded.is_empty() || has_order || self.readers.has_new()
     }
 
     /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also requests a grant (permission to start)
     /// for the attempts that still need one.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
-        let (mut start, mut bytes, mut message) = (Vec::new(), 0, FromWorker::default());
+        let (mut start, mut bytes, mut message) = (Vec::new(), [0, 0], FromWorker::default());
         let view = self.term.replica.shared_view();
         // Do not request grants (permissions to start) during the poll that created the session. That poll may have arrived late, when its
         // worker had already left. Any run that got a grant would then become LOST.
@@ -305,14 +316,20 @@ impl PolledConnection {
             else {
                 return false;
             };
-            if run.stopping.is_some() || self.stopping.contains_key(key) {
+            let bytes = &mut bytes[usize::from(is_large_call(&run))];
+            // A recalled attempt that the worker has not received is stopped instead, which makes the worker refuse it.
+            if self.recalled.remove(key).is_some() || run.stopping.is_some() || self.stopping.contains_key(key) {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
                 let must_wait = has_several && waits_to_be_alone(&run, self.term.clock.now());
                 message.grant_requests.extend((may_grant && !must_wait).then(|| to_wire(key)));
-            } else if bytes < START_BYTES_MAX {
-                bytes += offer.encoded_len();
-                start.push(offer.clone());
+            } else if *bytes < START_BYTES_MAX {
+                let mut offer = offer.clone();
+                if is_large_call(&run) {
+                    fill_in_call(&view, &run, &mut offer.action).or_stop();
+                }
+                *bytes += offer.encoded_len();
+                start.push(offer);
             }
             true
         });
@@ -324,10 +341,11 @@ impl PolledConnection {
     fn build_reply(&mut self, start: Vec<pb::Run>) -> PollReply {
         self.is_new = false;
         self.expects_start = !self.recorded.is_empty();
-        self.stopping.values_mut().for_each(|is_told| *is_told = true);
+        self.stopping.values_mut().chain(self.recalled.values_mut()).for_each(|is_told| *is_told = true);
         PollReply {
             start,
             stop: self.stopping.keys().map(to_wire).collect(),
+            recall: self.recalled.keys().map(to_wire).collect(),
             recorded: self.recorded.iter().map(to_wire).collect(),
             send_output: self.readers.announce().iter().map(to_wire).collect(),
         }

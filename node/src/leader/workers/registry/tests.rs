@@ -119,6 +119,7 @@ fn worker_choice_respects_namespace_queue_and_labels() {
             worker: None,
             is_backfill: false,
             isolation: None,
+            releases: None,
             namespace: namespace.to_owned(),
             queue: named(queue),
             placement: Placement { require: labels(require), prefer: labels(prefer) },

@@ -5,9 +5,11 @@
 //! gained a free slot. Partitions without a matching worker therefore cost nothing.
 //!
 //! The next free slot goes to the namespace that holds the fewest slots ([`crate::shared::shares`]). Within a namespace, runs are ordered
-//! by priority and due time.
+//! by priority and due time. But the queues and jobs of applications take turns: when one of their partitions gets a slot, it goes behind
+//! all runs that are ready at that moment.
 
 use crate::leader::workers::registry::Slots;
+use crate::leader::workers::starts::is_large_call;
 use crate::shared::shares::{QuotaKey, Standing};
 use crate::state::{self, END_KEY};
 use sched_core::command::AssignItem;
@@ -15,6 +17,7 @@ use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::WorkerRequirements;
 use sched_core::run::PARENT_CLASS;
+use sched_core::run::queue::is_application_queue;
 use sched_core::tables::{Key, ReadyPosition, Table, View, keys};
 use sched_core::{StorageFault, Timestamp};
 use std::cmp::Reverse;
@@ -29,6 +32,8 @@ const READS_PER_BATCH_MAX: usize = 256;
 type PartitionId = (u64, i8);
 /// Orders the runs within a partition: by due time, then by run id.
 type SortKey = (Timestamp, RunId);
+/// The place of a partition that has had its turn: the latest due time that was known then, and the serial number of the turn.
+type Turn = (Timestamp, u64);
 
 /// A key that sorts after all runs.
 const SORT_KEY_MAX: SortKey = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
@@ -39,6 +44,8 @@ struct ReadyListPartition {
     head: SortKey,
     /// What the runs in this partition require of a worker; `None` until one of the runs is read.
     demands: Option<WorkerRequirements>,
+    /// The last turn, if the partition belongs to an application queue and has had one.
+    turn: Option<Turn>,
 }
 
 /// A run with a reserved slot.
@@ -47,9 +54,9 @@ pub(super) struct PlannedAssignment {
     place: ReadyPosition,
 }
 
-/// Orders the partitions within a namespace: by priority, then by the due time of each partition's first run (earliest first), then by
-/// class. The partition with the greatest rank is served first.
-type PartitionRank = (i8, Reverse<SortKey>, u64);
+/// Orders the partitions within a namespace: by priority, then by last turn or else the due time of the first run (earliest first), then
+/// by class. The partition with the greatest rank is served first.
+type PartitionRank = (i8, Reverse<(Turn, SortKey)>, u64);
 
 /// The partitions that the current batch has yet to examine, grouped by namespace. A partition that was never read has an unknown namespace
 /// (`None`), and is examined first.
@@ -68,7 +75,7 @@ impl Candidates {
             self.order.insert((Standing::default(), namespace));
             BinaryHeap::new()
         });
-        parts.push((priority, Reverse(part.head), class));
+        parts.push((priority, Reverse((part.turn.unwrap_or((part.head.0, 0)), part.head)), class));
     }
 
     fn pop(&mut self, slots: &Slots<'_>) -> Option<PartitionId> {
@@ -111,6 +118,8 @@ pub(super) struct ReadyList {
     search: Option<Vec<u8>>,
     /// Whether the last batch stopped at a size or read limit and left work undone.
     is_cut: bool,
+    /// The latest due time that was seen, and the number of turns so far.
+    turn: Turn,
 }
 
 fn to_ready_position((class, priority): PartitionId, (due, run): SortKey) -> ReadyPosition {
@@ -123,7 +132,7 @@ fn decode_ready_key(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
 
 fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> {
     let found = state::read_run(view, id)?.zip(state::read_task_status(view, id.task)?);
-    Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task)))
+    Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task) && !is_large_call(&run)))
 }
 
 impl ReadyList {
@@ -134,7 +143,8 @@ impl ReadyList {
             return;
         }
         let (id, head) = ((place.class, place.priority), (place.due, place.run));
-        let part = self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None });
+        let part = self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None, turn: None });
+        self.turn.0 = self.turn.0.max(place.due);
         part.head = part.head.min(head);
         self.changed.insert(id);
     }
@@ -193,7 +203,7 @@ impl ReadyList {
     }
 
     /// Reserves worker slots for the runs at the front of each changed partition of the ready queue. The namespace that holds the fewest
-    /// slots goes first. Within a namespace, runs go by priority, then by due time.
+    /// slots goes first. Within a namespace, runs go by priority, then by turn or due time.
     pub(super) fn plan_assignments(
         &mut self,
         view: &impl View,
@@ -250,6 +260,8 @@ impl ReadyList {
                         && let Some(demands) = &part.demands
                     {
                         slots.hold(session, run, demands);
+                        self.turn.1 += 1;
+                        part.turn = demands.queue.as_deref().is_some_and(is_application_queue).then_some(self.turn);
                         planned.push(PlannedAssignment { item, place });
                     }
                 }
@@ -259,7 +271,10 @@ impl ReadyList {
                 }
             }
             match self.parts.get(&id) {
-                Some(part) if part.head != SORT_KEY_MAX => firsts.push(id, part),
+                Some(part) if part.head != SORT_KEY_MAX => {
+                    self.turn.0 = self.turn.0.max(part.head.0);
+                    firsts.push(id, part);
+                }
                 _ => self.remove_partition(id),
             }
         }

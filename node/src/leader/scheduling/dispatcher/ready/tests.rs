@@ -1,7 +1,7 @@
 use super::*;
 use crate::leader::workers::link::Link;
 use crate::leader::workers::registry::{SessionParams, WorkerRegistry};
-use crate::testing::submit_command;
+use crate::testing::{calls_command, submit_command};
 use sched_core::LeaderHint;
 use sched_core::access::{AllowList, NamespaceRules};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
@@ -249,4 +249,30 @@ fn inherited_limit_holds_for_each_namespace_and_frees_its_runs_one_by_one() {
     assert_eq!(leader.plan_task_ids(), [4]);
     leader.free_slot(1);
     assert_eq!(leader.plan_task_ids(), [2]);
+}
+
+#[test]
+fn queues_take_turns_for_a_single_slot_also_under_a_new_leader() {
+    for is_new_leader in [false, true] {
+        let mut leader = Leader::new(1);
+        (0..9).for_each(|_| leader.submit("a", 0));
+        (0..2).for_each(|_| leader.submit("b", 0));
+        if is_new_leader {
+            leader.list = ReadyList::default();
+            leader.list.start_full_scan();
+        }
+        for next in [1, 10, 2, 11, 3, 4] {
+            assert_eq!(leader.plan_task_ids(), [next]);
+            leader.free_slot(next);
+        }
+    }
+}
+
+#[test]
+fn large_calls_are_not_prefetched() {
+    let mut leader = Leader::new(1);
+    for (number, bytes, expected) in [(1, 1000, true), (2, 100_000, false)] {
+        leader.apply(calls_command("shop.send", &[], 1, bytes));
+        assert_eq!(may_be_prefetched(&leader.tables, RunId::new(TaskId(1), number)).unwrap(), expected);
+    }
 }

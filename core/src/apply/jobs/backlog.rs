@@ -1,0 +1,171 @@
+//! Counts the calls of each job and lane, and admits calls from the backlog.
+//!
+//! Handlers only write calls. The changes are collected, and [`ApplyContext::settle_calls`] handles them between two commands. So a
+//! thousand reports in one log entry cost one write of the job's status and one read of its backlog.
+
+use crate::apply::ctx::{ApplyContext, CallChange};
+use crate::error::StorageFault;
+use crate::history::minute::start_of_minute;
+use crate::ids::{RunId, TaskId};
+use crate::jobs::{CallStage, JobMinute, Lane};
+use crate::limits::ADMITTED_CALLS_MAX;
+use crate::run::reason::{RequeueReason, RunReason};
+use crate::run::{Run, RunState, WaitReason};
+use crate::tables::{Key, keys};
+use crate::task::{TaskState, TaskStatus};
+use crate::time::Timestamp;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+impl ApplyContext<'_> {
+    /// Updates all records that depend on a call, after the call was written or deleted.
+    pub(crate) fn track_call(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+        let Some((run, call)) = new.or(old).and_then(|run| Some((run, run.call.as_ref()?))) else { return Ok(()) };
+        let [from, to] = [old, new].map(|run| Some((run?.call_stage()?, run?.lane())));
+        let (ended_at, _) = run.call_position();
+        // A LOST call that fails after the clock was set back stays in its stage, but retention must learn of the earlier time.
+        if from != to || old.is_some_and(|old| ended_at < old.call_position().0) {
+            let ran_ms = run.ran_ms.unwrap_or(0);
+            self.call_changes.push(CallChange { task: run.id.task, from, to, ended_at, ran_ms });
+        }
+        let [before, after] = [old, new].map(|run| run.map_or(0, Run::backlog_bytes).cast_signed());
+        if before != after {
+            self.add_to_count(&Key::BacklogBytes(&run.namespace), after - before)?;
+        }
+        if old.is_some_and(Run::has_arguments_record) && !new.is_some_and(Run::has_arguments_record) {
+            self.delete(&Key::Arguments(run.id));
+        }
+        if new.is_none() && call.has_large_result {
+            self.delete(&Key::LargeResult(run.id));
+        }
+        self.count_failure(old, new)?;
+        self.update_key(old, new)
+    }
+
+    /// Updates the counters for the collected changes of calls, and fills the places that have become free in their lanes.
+    pub(crate) fn settle_calls(&mut self) -> Result<(), StorageFault> {
+        // There are at most two rounds. The second round only counts the calls that the first round has admitted.
+        while !self.call_changes.is_empty() {
+            let mut changes = std::mem::take(&mut self.call_changes);
+            changes.sort_by_key(|change| change.task);
+            for of_job in changes.chunk_by(|a, b| a.task == b.task) {
+                let task = of_job[0].task;
+                let missing = || StorageFault::Inconsistent(format!("task {task} has calls but no status"));
+                let old = self.find_status(task)?.ok_or_else(missing)?;
+                let mut status = old.clone();
+                self.count_calls(task, &mut status, of_job)?;
+                self.update_status(task, &old, &status)?;
+                self.update_lanes(task, &status, of_job)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn count_calls(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        changes: &[CallChange],
+    ) -> Result<(), StorageFault> {
+        let Some(job) = &mut status.job else { return Ok(()) };
+        let (key, begins) = (Key::JobMinute(task, JobMinute::slot(self.now())), start_of_minute(self.now()));
+        let before = self.get(&key)?.filter(|minute: &JobMinute| minute.begins == begins);
+        let before = before.unwrap_or(JobMinute { begins, ..JobMinute::default() });
+        let mut minute = before;
+        for change in changes {
+            match change.from {
+                Some((stage, _)) => job.counts[stage as usize] -= 1,
+                None => minute.arrived += 1,
+            }
+            let Some((stage, _)) = change.to else { continue };
+            job.counts[stage as usize] += 1;
+            if let Some(index) = CallStage::ENDED.iter().position(|ended| *ended == stage) {
+                job.oldest[index] = Some(change.ended_at.min(job.oldest[index].unwrap_or(Timestamp::MAX)));
+            }
+            minute.failed += u64::from(stage == CallStage::Failed);
+            if stage == CallStage::Finished {
+                minute.finished += 1;
+                minute.ran_ms = minute.ran_ms.saturating_add(change.ran_ms);
+            }
+        }
+        for (stage, oldest) in CallStage::ENDED.into_iter().zip(&mut job.oldest) {
+            oldest.take_if(|_| job.counts[stage as usize] == 0);
+        }
+        if minute != before {
+            self.put(&key, &minute);
+        }
+        Ok(())
+    }
+
+    /// Updates the counters of lanes, and admits at most one call for each change. That is enough to keep a full lane full, and it bounds
+    /// the work when many lanes are empty after a pause. Those lanes are filled by `Sweep`.
+    fn update_lanes(&mut self, task: TaskId, status: &TaskStatus, changes: &[CallChange]) -> Result<(), StorageFault> {
+        let mut lanes = BTreeMap::<u64, (Lane, u64)>::new();
+        for (place, step) in changes.iter().flat_map(|change| [(change.from, -1), (change.to, 1)]) {
+            let Some((stage, Some(id))) = place else { continue };
+            let (lane, most) = match lanes.entry(id) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(place) => place.insert((self.get(&Key::Lane(task, id))?.unwrap_or_default(), 0)),
+            };
+            let count = if stage == CallStage::Backlog { &mut lane.backlog } else { &mut lane.admitted };
+            *count = count.saturating_add_signed(step);
+            *most += u64::from(matches!((stage, step), (CallStage::Backlog, 1) | (CallStage::Admitted, -1)));
+        }
+        for (id, (lane, most)) in lanes {
+            self.put_or_delete(&Key::Lane(task, id), &lane);
+            self.admit_calls(task, status, id, lane, most)?;
+        }
+        Ok(())
+    }
+
+    /// Admits up to `most` calls from the front of a lane, as far as the lane has places for them. Returns how many it has admitted.
+    pub(super) fn admit_calls(
+        &mut self,
+        task: TaskId,
+        status: &TaskStatus,
+        id: u64,
+        lane: Lane,
+        most: u64,
+    ) -> Result<usize, StorageFault> {
+        let count = ADMITTED_CALLS_MAX.saturating_sub(lane.admitted).min(lane.backlog).min(most) as usize;
+        if count == 0 || status.pause.is_some() || status.state == TaskState::Terminated {
+            return Ok(0);
+        }
+        for (key, _) in keys::Backlog::with(task).with(id).scan(&self.staged, count)? {
+            let (.., number) = keys::Backlog::parts(&key)?;
+            let old = self.listed_run(RunId::new(task, number))?;
+            let mut new = old.clone();
+            new.adopt_policy(status);
+            new.rate_timer = None;
+            new.state = self.state_in_group(&new)?;
+            self.update_run(&old, &new)?;
+        }
+        Ok(count)
+    }
+
+    /// Sends an admitted call back to the backlog if its job was paused or changed since the admission. Returns whether it did so.
+    pub(crate) fn return_call_if_outdated(&mut self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
+        if run.generation == status.generation {
+            return Ok(false);
+        }
+        self.update_run(run, &Run { state: RunState::Pending(WaitReason::Backlog), ..run.clone() })?;
+        Ok(true)
+    }
+
+    /// Ends a pending call that must not start: it has expired, its job now allows fewer tries, or a sweep is about to cancel it. Returns
+    /// whether the call has ended. The caller must store `status`.
+    pub(crate) fn end_call_if_unwanted(&mut self, status: &mut TaskStatus, run: &Run) -> Result<bool, StorageFault> {
+        let reason = match (run.call_expiry(), &run.reason) {
+            _ if self.cancel_ahead_of_sweep(status, run)? => return Ok(true),
+            (Some(expires), _) if expires <= self.now() => RunReason::Expired(expires),
+            (_, RunReason::Requeued(RequeueReason::TryFailed { done, cause, .. }))
+                if *done >= run.tries_max(status) =>
+            {
+                RunReason::Failed(cause.clone())
+            }
+            _ => return Ok(false),
+        };
+        self.fail_run(status, run, reason)?;
+        Ok(true)
+    }
+}

@@ -1,0 +1,71 @@
+//! Groups a job's failed calls by their cause. Each cause has a problem of its own, so that a known failure does not hide a new one. The
+//! problem stays open until the last of its calls is retried, dismissed or deleted.
+
+use crate::alerts::problem::ProblemId;
+use crate::alerts::report::{Incident, Report, RunSummary};
+use crate::apply::ctx::ApplyContext;
+use crate::error::StorageFault;
+use crate::hash::stable_hash;
+use crate::jobs::calls::FailureCause;
+use crate::limits::FAILURE_CAUSES_MAX;
+use crate::run::{Run, RunState};
+use crate::tables::{Key, keys};
+use crate::task::{TaskState, TaskStatus};
+
+impl ApplyContext<'_> {
+    /// Sets the cause of a call that has failed or is LOST.
+    pub(super) fn classify_failure(&self, run: &mut Run) -> Result<(), StorageFault> {
+        let (Some(call), RunState::Failed | RunState::Lost { .. }) = (&mut run.call, run.state) else { return Ok(()) };
+        let (task, id) = (run.id.task, stable_hash(run.reason.fingerprint().as_bytes()) as u32);
+        let has_place = self.get::<FailureCause>(&Key::FailureCause(task, id))?.is_some()
+            || keys::FailureCause::with(task).scan(&self.staged, FAILURE_CAUSES_MAX)?.len() < FAILURE_CAUSES_MAX;
+        call.cause = Some(if has_place { id } else { FailureCause::OTHERS });
+        Ok(())
+    }
+
+    /// Updates the counters of causes after a call was written or deleted.
+    pub(super) fn count_failure(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+        let [before, after] = [old, new].map(|run| run?.failure_cause());
+        if before == after {
+            return Ok(());
+        }
+        if let Some((run, id)) = old.zip(before) {
+            let key = Key::FailureCause(run.id.task, id);
+            if let Some(cause) = self.get::<FailureCause>(&key)?.filter(|cause| cause.count > 1) {
+                self.put(&key, &FailureCause { count: cause.count - 1, ..cause });
+            } else {
+                self.delete(&key);
+                let problem = ProblemId::for_cause(&run.namespace, run.id.task, id);
+                self.close_problem(&problem, Incident::CallsSettled(run.reason.clone()))?;
+            }
+        }
+        if let Some((run, id)) = new.zip(after) {
+            let key = Key::FailureCause(run.id.task, id);
+            let count = self.get(&key)?.map_or(0, |cause: FailureCause| cause.count) + 1;
+            let (reason, at) = (run.reason.clone(), self.now());
+            self.put(&key, &FailureCause { id, count, newest: run.id.number, reason, at });
+        }
+        Ok(())
+    }
+
+    /// Opens or updates the problem for the cause of a call that has just failed.
+    pub(super) fn report_failure(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        let Some(cause) = run.failure_cause() else { return Ok(()) };
+        let count = self.get(&Key::FailureCause(run.id.task, cause))?.map_or(0, |cause: FailureCause| cause.count);
+        if count < status.policy.alert_after.into() || status.state == TaskState::Terminated {
+            return Ok(());
+        }
+        let incident = Incident::CallsFailed { run: RunSummary::new(run, self.now()), cause, count };
+        let report = Report::for_run(&self.staged, run, incident)?;
+        self.open_problem(ProblemId::for_cause(&run.namespace, run.id.task, cause), |_| report)
+    }
+
+    /// Marks a failed call as needing no attention. It stays FAILED, and can still be retried.
+    pub(crate) fn dismiss_call(&mut self, old: &Run) -> Result<(), StorageFault> {
+        let mut new = old.clone();
+        if let Some(call) = &mut new.call {
+            call.cause = None;
+        }
+        self.update_run(old, &new)
+    }
+}

@@ -1,0 +1,126 @@
+//! The rules for [jobs and calls](crate::jobs). This file handles `Publish`, and ends, retries and deletes single calls.
+
+pub(crate) mod backlog;
+pub(crate) mod enqueue;
+mod failures;
+pub(crate) mod sweep;
+
+use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
+use super::runs::retry::begin_new_round;
+use super::tasks::dequeue::dequeue_now;
+use super::tasks::update::requeue_waiting_runs;
+use crate::command::{LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
+use crate::jobs::{CallStage, Release, ReleaseId, not_a_job};
+use crate::limits::{ITEMS_PER_COMMAND_MAX, RELEASES_MAX};
+use crate::run::{Run, RunState, WaitReason};
+use crate::tables::{Key, Table, keys};
+use crate::task::{PolicySpec, TaskStatus};
+
+pub(crate) fn publish(
+    ctx: &mut ApplyContext<'_>,
+    task: &TaskRef,
+    add: Option<Release>,
+    remove: &[ReleaseId],
+    policy: Option<&PolicySpec>,
+    retires: bool,
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
+    let old = ctx.status(id)?;
+    reject_if_dequeued(id, &old, "publish the job again")?;
+    let mut status = old.clone();
+    let job = status.job.as_mut().ok_or_else(|| not_a_job(task))?;
+    job.releases.retain(|release| !remove.contains(&release.id));
+    if let Some(new) = add {
+        match job.releases.iter_mut().find(|known| known.id == new.id) {
+            Some(known) => known.definition = new.definition,
+            None => job.releases.push(new),
+        }
+    }
+    if job.releases.len() > RELEASES_MAX {
+        let what = format!("workers of {RELEASES_MAX} other versions have published {task}; stop the old workers");
+        return Err(Rejection::overloaded(what, 5000).into());
+    }
+    let is_unused = job.releases.is_empty() && job.count(&CallStage::ALL) == job.count(&CallStage::HISTORY);
+    if retires && is_unused {
+        return dequeue_now(ctx, id, false);
+    }
+    if let Some(policy) = policy {
+        ctx.put(&Key::Published(id), policy);
+    }
+    if status.releases() != old.releases() {
+        status.generation += 1;
+        requeue_waiting_runs(ctx, id, &status)?;
+    }
+    ctx.update_status(id, &old, &status)?;
+    Ok(Reply::Done)
+}
+
+/// Handles `DeleteCalls`.
+pub(crate) fn delete_oldest_calls(ctx: &mut ApplyContext<'_>, task: TaskId, count: u32) -> Result<Reply, HandlerError> {
+    let limit = ITEMS_PER_COMMAND_MAX.min(count as usize);
+    let oldest = scan_calls(&ctx.staged, task, &CallStage::HISTORY, ALL_POSITIONS, Order::OldestFirst, limit)?;
+    for (_, number) in &oldest {
+        ctx.delete_call(RunId::new(task, *number))?;
+    }
+    Ok(Reply::Count { count: oldest.len() as u64, more: oldest.len() == limit })
+}
+
+impl ApplyContext<'_> {
+    /// Stores a call that has ended or is LOST. The task's status stays as it is, because its history and health describe its schedule.
+    pub(crate) fn end_call(&mut self, status: &TaskStatus, old: &Run, mut new: Run) -> Result<(), StorageFault> {
+        new.releases = None;
+        self.classify_failure(&mut new)?;
+        self.update_run(old, &new)?;
+        if new.state.is_terminal() {
+            self.meta.minute.count_run_end(new.state);
+            self.notify_of_end(status, &new)?;
+            self.emit_effect(LeaderHint::RunClosed { run: new.id, state: new.state });
+        }
+        self.report_failure(status, &new)
+    }
+
+    /// Puts a failed or cancelled call back into the backlog. No other call with its key may be unfinished.
+    pub(crate) fn retry_call(&mut self, old: &Run) -> Result<(), StorageFault> {
+        let mut new = Run { state: RunState::Pending(WaitReason::Backlog), ..old.clone() };
+        begin_new_round(&mut new);
+        if let Some(call) = &mut new.call {
+            call.unfit.clear();
+        }
+        self.update_run(old, &new)
+    }
+
+    fn delete_call(&mut self, id: RunId) -> Result<(), StorageFault> {
+        self.set_run(id, Some(&self.listed_run(id)?), None)
+    }
+
+    /// Deletes a batch of the ended calls that are older than the job's retention allows. Returns whether more such calls are left. The
+    /// caller must store `status`.
+    pub(crate) fn expire_calls(&mut self, task: TaskId, status: &mut TaskStatus) -> Result<bool, StorageFault> {
+        let Some(job) = &mut status.job else { return Ok(false) };
+        let mut more = false;
+        for (stage, oldest) in CallStage::ENDED.into_iter().zip(&mut job.oldest) {
+            let until = self.now().plus_millis(-status.policy.retention.age_ms_max(stage != CallStage::Failed));
+            let Some(since) = oldest.filter(|since| *since <= until) else { continue };
+            let range = (since, 0)..ALL_POSITIONS.end;
+            let page = scan_calls(&self.staged, task, &[stage], range, Order::OldestFirst, ITEMS_PER_COMMAND_MAX + 1)?;
+            let expired = page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
+            for (_, number) in &page[..expired] {
+                self.delete_call(RunId::new(task, *number))?;
+            }
+            *oldest = page.get(expired).map(|(ended, _)| *ended);
+            more |= oldest.is_some_and(|ended| ended <= until);
+        }
+        Ok(more)
+    }
+
+    /// Deletes the records that a job still has after all its calls were deleted.
+    pub(crate) fn delete_job_records(&mut self, task: TaskId) {
+        let (from, to) = keys::JobMinute::with(task).all();
+        self.staged.delete_range(Table::Jobs, from, to);
+        self.delete(&Key::Published(task));
+        self.delete(&Key::Sweeping(task));
+    }
+}

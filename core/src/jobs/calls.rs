@@ -1,0 +1,279 @@
+//! Rules for a single call, and reads of a job's calls from the tables.
+
+use super::{CallFilter, CallPosition, CallStage, NewCall, ReleaseId};
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{RunId, TaskId};
+use crate::limits::{CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
+use crate::run::WaitReason::{Backlog, Blocked, Delayed, Ready};
+use crate::run::queue::is_application_queue;
+use crate::run::reason::{Cause, RequeueReason, RunReason};
+use crate::run::{Run, RunState};
+use crate::tables::{Key, Table, View, keys, read_record};
+use crate::task::TaskStatus;
+use crate::task::validate::{validate_duration, validate_name};
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use std::ops::Range;
+
+/// All positions of calls.
+pub const ALL_POSITIONS: Range<CallPosition> = (Timestamp::MIN, 0)..(Timestamp::MAX, u64::MAX);
+
+/// A group of a job's failed calls that have the same [fingerprint](RunReason::fingerprint).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FailureCause {
+    /// Hash of the fingerprint, or [`Self::OTHERS`].
+    pub id: u32,
+    /// Number of calls in the stage [`CallStage::Failed`].
+    pub count: u64,
+    /// Run number of the call that has failed last. That call may have been retried since.
+    pub newest: u64,
+    /// Why that call has failed.
+    pub reason: RunReason,
+    /// Time at which that call has failed.
+    pub at: Timestamp,
+}
+
+impl FailureCause {
+    /// Id of the group that takes all further causes once a job has [`FAILURE_CAUSES_MAX`].
+    pub const OTHERS: u32 = 0;
+
+    /// Reads all causes of a job, the most frequent first.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read_all(view: &impl View, task: TaskId) -> Result<Vec<Self>, StorageFault> {
+        let mut causes: Vec<Self> = keys::FailureCause::with(task).values(view, FAILURE_CAUSES_MAX + 1)?;
+        causes.sort_by_key(|cause| std::cmp::Reverse(cause.count));
+        Ok(causes)
+    }
+}
+
+impl RunReason {
+    /// Returns the message with which a worker has reported the last failure.
+    pub fn reported_message(&self) -> Option<&str> {
+        match self {
+            Self::Failed(Cause::Reported(message))
+            | Self::Requeued(RequeueReason::TryFailed { cause: Cause::Reported(message), .. }) => Some(message),
+            _ => None,
+        }
+    }
+
+    /// Returns the text by which failures are grouped. For a message such as `TimeoutError in charge (shop.py:42): no reply from 10.0.0.7`,
+    /// it is the part before the first `": "`, which names the exception and its place. Without a message, it is the reason code.
+    pub fn fingerprint(&self) -> &str {
+        self.reported_message().and_then(|message| message.split(": ").next()).unwrap_or(self.into())
+    }
+}
+
+impl NewCall {
+    /// Checks the call against the limits.
+    ///
+    /// # Errors
+    /// The error names the invalid field, and says what is accepted.
+    pub fn validate(&self) -> Result<(), Rejection> {
+        let (options, bytes) = (&self.options, self.arguments.len());
+        validate_name("job", &self.job)?;
+        for (field, name) in [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)] {
+            name.as_ref().map_or(Ok(()), |name| validate_name(field, name))?;
+        }
+        validate_duration("max_wait", self.wait_ms_max.unwrap_or(0))?;
+        let (field, problem) = if bytes > CALL_VALUE_BYTES_MAX {
+            ("args", format!("has {bytes} bytes, at most {CALL_VALUE_BYTES_MAX}; pass the address of large data"))
+        } else if options.queue.as_ref().is_some_and(|queue| !is_application_queue(queue)) {
+            ("queue", "is reserved for the cluster; expected a queue of the application".to_owned())
+        } else if options.priority.is_some_and(|priority| priority.unsigned_abs() > 100) {
+            ("priority", "expected -100 to 100".to_owned())
+        } else if options.tries.is_some_and(|tries| !(1..=TRIES_MAX).contains(&tries)) {
+            ("tries", format!("expected 1 to {TRIES_MAX}"))
+        } else if options.expires.is_some() && options.expires <= self.due {
+            ("expires", "is not after the time at which the call is due".to_owned())
+        } else if options.replaces && options.key.is_none() {
+            ("if_exists", "needs a key".to_owned())
+        } else if self.wait_ms_max.is_some() && !options.replaces {
+            ("max_wait", "needs a key, and if_exists must be replace".to_owned())
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::invalid(field, problem))
+    }
+}
+
+impl CallFilter {
+    /// Whether the run is a call that this filter selects.
+    pub fn matches(&self, run: &Run) -> bool {
+        let has_error = |text: &str| {
+            run.reason.reported_message().is_some_and(|message| message.contains(text))
+                || text == <&str>::from(&run.reason)
+        };
+        run.call_stage().is_some_and(|stage| self.stages.contains(&stage))
+            && self.key.as_deref().is_none_or(|key| run.call_key() == Some(key))
+            && self.cause.is_none_or(|cause| run.failure_cause() == Some(cause))
+            && self.error.as_deref().is_none_or(has_error)
+    }
+}
+
+impl TaskStatus {
+    /// Returns the releases whose workers may take the task's runs, or `None` if the task is not a job.
+    pub fn releases(&self) -> Option<Vec<ReleaseId>> {
+        Some(self.job.as_ref()?.releases.iter().map(|release| release.id).collect())
+    }
+}
+
+impl Run {
+    /// Returns the stage of a call, or `None` if the run is not a call.
+    pub fn call_stage(&self) -> Option<CallStage> {
+        let call = self.call.as_ref()?;
+        Some(match self.state {
+            RunState::Pending(Delayed { .. }) => CallStage::Scheduled,
+            RunState::Pending(Ready | Blocked) => CallStage::Admitted,
+            RunState::Pending(_) => CallStage::Backlog,
+            RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => CallStage::Running,
+            RunState::Finished => CallStage::Finished,
+            RunState::Failed | RunState::Lost { .. } if call.cause.is_some() => CallStage::Failed,
+            RunState::Failed | RunState::Lost { .. } | RunState::Terminated => CallStage::Discarded,
+        })
+    }
+
+    /// Returns the position of a call within its stage. A LOST call has no end time, so the time of its last assignment is used.
+    pub fn call_position(&self) -> CallPosition {
+        let lost_at = self.attempts.last().filter(|_| self.state.is_lost()).map(|attempt| attempt.assigned_at);
+        (self.ended_at.or(lost_at).unwrap_or(Timestamp::MIN), self.id.number)
+    }
+
+    /// Returns the key of a call.
+    pub fn call_key(&self) -> Option<&str> {
+        self.call.as_ref()?.options.key.as_deref()
+    }
+
+    /// Returns the id of the [`FailureCause`] that counts this call.
+    pub fn failure_cause(&self) -> Option<u32> {
+        self.call.as_ref()?.cause.filter(|_| self.call_stage() == Some(CallStage::Failed))
+    }
+
+    /// Returns the lane that counts this call.
+    pub(crate) fn lane(&self) -> Option<u64> {
+        let call = self.call.as_ref()?;
+        matches!(self.state, RunState::Pending(Backlog | Ready | Blocked)).then(|| call.lane())
+    }
+
+    /// Returns the time at which a call fails because it has not started. A call that an operator has retried does not expire.
+    pub(crate) fn call_expiry(&self) -> Option<Timestamp> {
+        let expires = self.call.as_ref()?.options.expires;
+        expires.filter(|_| self.state.is_pending() && !self.has_started() && self.tries_before.is_none())
+    }
+
+    /// Returns the number of bytes that this run counts against its namespace's quota for calls.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        match self.call.as_ref().zip(self.call_stage()) {
+            Some((call, stage)) if !CallStage::HISTORY.contains(&stage) => CALL_OVERHEAD_BYTES + call.argument_bytes,
+            _ => 0,
+        }
+    }
+
+    /// Whether the run is a call whose arguments have a record of their own.
+    pub(crate) fn has_arguments_record(&self) -> bool {
+        self.state != RunState::Finished && self.call.as_ref().is_some_and(|call| call.has_large_arguments())
+    }
+
+    /// Returns the maximum number of tries: the caller's, or else the task's.
+    pub fn tries_max(&self, status: &TaskStatus) -> u32 {
+        self.call.as_ref().and_then(|call| call.options.tries).unwrap_or(status.policy.tries.max)
+    }
+
+    /// Adapts the policies that a call has just copied from its job to the call's own options.
+    pub(crate) fn apply_call_options(&mut self, status: &TaskStatus) {
+        let Some(call) = &self.call else { return };
+        self.generation = status.generation;
+        // These two policies are meant for the job's schedule. A call runs once, however late it is.
+        self.policy.each_worker = false;
+        self.policy.finish_within_ms = None;
+        self.policy.priority = call.options.priority.unwrap_or(self.policy.priority);
+        self.queue = call.options.queue.clone().or(self.queue.take());
+        if let Some((group, key)) = self.policy.group.as_mut().zip(call.options.group_key.as_ref()) {
+            group.name = format!("{}/{key}", group.name);
+        }
+        // If the arguments fit no release, any worker may take the call, so that it uses its tries and fails visibly.
+        let may_fit = |release: &ReleaseId| !call.unfit.contains(release);
+        if let Some(releases) = self.releases.as_mut().filter(|releases| releases.iter().any(may_fit)) {
+            releases.retain(may_fit);
+        }
+    }
+
+    /// Reads the whole arguments of a call. Returns `None` for other runs, and for a finished call that has given up large arguments.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read_arguments(&self, view: &impl View) -> Result<Option<Vec<u8>>, StorageFault> {
+        Ok(match &self.call {
+            Some(call) if call.has_large_arguments() => {
+                read_record(view, &Key::Arguments(self.id))?.map(ByteBuf::into_vec)
+            }
+            call => call.as_ref().map(|call| call.arguments.clone()),
+        })
+    }
+
+    /// Reads the whole result of a run.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read_result(&self, view: &impl View) -> Result<Vec<u8>, StorageFault> {
+        if self.call.as_ref().is_some_and(|call| call.has_large_result) {
+            return Ok(read_record(view, &Key::LargeResult(self.id))?.map(ByteBuf::into_vec).unwrap_or_default());
+        }
+        Ok(self.result.clone())
+    }
+}
+
+/// The end of a range from which [`scan_calls`] reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Order {
+    /// Ascending positions.
+    OldestFirst,
+    /// Descending positions.
+    NewestFirst,
+}
+
+/// Returns the positions of up to `limit` calls of a job that are in one of `stages`.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn scan_calls(
+    view: &impl View,
+    task: TaskId,
+    stages: &[CallStage],
+    range: Range<CallPosition>,
+    order: Order,
+    limit: usize,
+) -> Result<Vec<CallPosition>, StorageFault> {
+    let mut found = Vec::new();
+    for stage in CallStage::ALL.into_iter().filter(|stage| stages.contains(stage) && !range.is_empty()) {
+        let [from, to] = [range.start, range.end].map(|(at, number)| Key::JobCall(task, stage, at, number).encode());
+        let page = match order {
+            Order::OldestFirst => view.scan(Table::Calls, &from, &to, limit)?,
+            Order::NewestFirst => view.scan_back(Table::Calls, &from, &to, limit)?,
+        };
+        for (key, _) in page {
+            let (_, _, at, number) = keys::JobCall::parts(&key)?;
+            found.push((at, number));
+        }
+    }
+    found.sort_unstable();
+    if order == Order::NewestFirst {
+        found.reverse();
+    }
+    found.truncate(limit);
+    Ok(found)
+}
+
+/// Returns the newest calls of a job that have this key, oldest first: at most two, among them all that wait or run.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn calls_with_key(view: &impl View, task: TaskId, key: &str) -> Result<Vec<Run>, StorageFault> {
+    let numbers: Vec<u64> = read_record(view, &Key::CallKey(task, key))?.unwrap_or_default();
+    numbers
+        .into_iter()
+        .filter_map(|number| read_record(view, &Key::Run(RunId::new(task, number))).transpose())
+        .collect()
+}

@@ -1,0 +1,298 @@
+//! Jobs and their calls. A *job* is a named task whose code is a function of an application, and a *call* is a run of that task.
+//!
+//! A job can have millions of calls, and a pause or an update must hold for all of them at once. So a due call first waits in the job's
+//! *backlog*, where it has only its arguments and the options that its caller gave. A few calls at the front of the backlog are *admitted*:
+//! they get the job's current policies, and wait for a group and a worker like any other run. When the job changes, only the admitted
+//! calls have to go back.
+//!
+//! The backlog is divided into *lanes*, and each lane admits calls on its own. Calls are in different lanes if one may be able to start
+//! while the other cannot, for example because they have different priorities or count against the limits of different customers.
+//!
+//! Work on many calls is done by a [`Sweep`], which is stored with the job and which the leader continues in small steps.
+
+pub mod calls;
+
+use crate::error::Rejection;
+use crate::hash::identity_hash;
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Label of a worker or job with the name of its application.
+pub const APP_LABEL: &str = "app";
+/// Label of a worker with the namespace in which it has published its jobs.
+pub const NAMESPACE_LABEL: &str = "app-namespace";
+/// Label of a worker with the version of its application.
+pub const VERSION_LABEL: &str = "app-version";
+
+/// Identifies one version of one application in one namespace.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ReleaseId(pub u64);
+
+impl ReleaseId {
+    /// Returns the id of a version.
+    pub fn new(namespace: &str, app: &str, version: &str) -> Self {
+        Self(identity_hash([namespace, app, version].join("\0").as_bytes()))
+    }
+
+    /// Returns the release that a worker with these labels runs, or `None` if the worker belongs to no application.
+    pub fn of_worker(labels: &BTreeMap<String, String>) -> Option<Self> {
+        Some(Self::new(labels.get(NAMESPACE_LABEL)?, labels.get(APP_LABEL)?, labels.get(VERSION_LABEL)?))
+    }
+}
+
+/// A release that has published a job. Only workers of such releases get the job's runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Release {
+    /// The release.
+    pub id: ReleaseId,
+    /// Hash of the job's definition in this release. Two releases agree on the job if their hashes are equal.
+    pub definition: u64,
+    /// Time at which the release first published the job.
+    pub since: Timestamp,
+}
+
+/// The part of a task's status that only a job has.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct JobStatus {
+    /// The releases that know the job, oldest first.
+    pub releases: Vec<Release>,
+    /// Number of stored calls, indexed by [`CallStage`].
+    pub counts: [u64; CallStage::ALL.len()],
+    /// For each stage in [`CallStage::ENDED`] that has calls, a time before which none of them has ended.
+    pub oldest: [Option<Timestamp>; CallStage::ENDED.len()],
+    /// The sweeps in the order in which they were requested. The newest ones stay after they are complete, so that their
+    /// callers can read the results.
+    pub sweeps: Vec<Sweep>,
+}
+
+impl JobStatus {
+    /// Returns the number of calls in these stages.
+    pub fn count(&self, stages: &[CallStage]) -> u64 {
+        stages.iter().map(|stage| self.counts[*stage as usize]).sum()
+    }
+
+    /// Returns the time since which the job has had failed calls that need attention.
+    pub fn failing_since(&self) -> Option<Timestamp> {
+        self.oldest[0]
+    }
+}
+
+/// The categories in which a job counts and indexes its calls. A call's stage follows from its run state. The order of the variants is part
+/// of the disk format.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum CallStage {
+    /// The call waits for its due time, or for its next try.
+    Scheduled,
+    /// The call is due, and waits in the backlog or for an earlier call with the same key.
+    Backlog,
+    /// The call has left the backlog, and waits for its group or for a worker.
+    Admitted,
+    /// The call is assigned to a worker.
+    Running,
+    /// The call has failed or is LOST, and nobody has retried or dismissed it yet.
+    Failed,
+    /// The call has succeeded.
+    Finished,
+    /// The call was cancelled, or it has failed and was dismissed.
+    Discarded,
+}
+
+impl CallStage {
+    /// All stages.
+    pub const ALL: [Self; 7] =
+        [Self::Scheduled, Self::Backlog, Self::Admitted, Self::Running, Self::Failed, Self::Finished, Self::Discarded];
+    /// The stages of calls that are due and have no worker yet.
+    pub const WAITING: [Self; 2] = [Self::Backlog, Self::Admitted];
+    /// The stages of calls that have not ended.
+    pub const UNFINISHED: [Self; 4] = [Self::Scheduled, Self::Backlog, Self::Admitted, Self::Running];
+    /// The stages of calls that have ended.
+    pub const ENDED: [Self; 3] = [Self::Failed, Self::Finished, Self::Discarded];
+    /// The stages of calls that need no more work or attention. These calls may be deleted to free disk space.
+    pub const HISTORY: [Self; 2] = [Self::Finished, Self::Discarded];
+
+    /// Whether a call in this stage has ended.
+    pub fn is_ended(self) -> bool {
+        Self::ENDED.contains(&self)
+    }
+}
+
+/// Orders the calls of a job by end time, and then by run number. The time of a call that has not ended is [`Timestamp::MIN`].
+pub type CallPosition = (Timestamp, u64);
+
+/// The options that a caller can give to a single call. All other options are the job's.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CallOptions {
+    /// Replaces the job's priority.
+    pub priority: Option<i8>,
+    /// Replaces the job's queue.
+    pub queue: Option<String>,
+    /// Replaces the job's number of tries.
+    pub tries: Option<u32>,
+    /// The call fails if it has not started by this time.
+    pub expires: Option<Timestamp>,
+    /// The job's rate and concurrency limits count separately for each group key, such as the id of a customer.
+    pub group_key: Option<String>,
+    /// Of the job's calls with the same key, at most one runs and one waits.
+    pub key: Option<String>,
+    /// Whether the call replaces a waiting call with the same key. If not, the waiting call is kept and this call is merged into it.
+    pub replaces: bool,
+}
+
+/// A call as it is requested.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct NewCall {
+    /// Name of the job.
+    pub job: String,
+    /// The arguments, exactly as the caller sent them; at most [`crate::limits::CALL_VALUE_BYTES_MAX`] bytes.
+    #[serde(with = "serde_bytes")]
+    pub arguments: Vec<u8>,
+    /// Due time. `None` and times in the past mean now.
+    pub due: Option<Timestamp>,
+    /// If the call replaces a waiting call, it is due at most this long after the waiting call was created.
+    pub wait_ms_max: Option<u64>,
+    /// Options.
+    pub options: CallOptions,
+}
+
+/// The part of a run that only a call has.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CallDetails {
+    /// The options that the caller gave.
+    pub options: CallOptions,
+    /// The arguments, or only their beginning if they exceed [`crate::limits::INLINE_ARGUMENT_BYTES_MAX`]. Such arguments have a record of
+    /// their own until the call has finished.
+    #[serde(with = "serde_bytes")]
+    pub arguments: Vec<u8>,
+    /// Size of the whole arguments.
+    pub argument_bytes: u64,
+    /// Whether the result has a record of its own, because it is too large for the run's record.
+    pub has_large_result: bool,
+    /// Time at which the call was created. It is stored only if the call has a key.
+    pub created_at: Option<Timestamp>,
+    /// Releases whose workers have found that the arguments do not fit their function.
+    pub unfit: Vec<ReleaseId>,
+    /// Id of the [`calls::FailureCause`]. It counts only while the call has failed or is LOST, and is removed when the call is dismissed.
+    pub cause: Option<u32>,
+}
+
+impl CallDetails {
+    /// Returns the beginning of the arguments.
+    pub fn preview(&self) -> &[u8] {
+        &self.arguments[..self.arguments.len().min(crate::limits::ARGUMENT_PREVIEW_BYTES)]
+    }
+
+    /// Whether the arguments are longer than the part in [`Self::arguments`].
+    pub fn has_large_arguments(&self) -> bool {
+        self.argument_bytes > self.arguments.len() as u64
+    }
+
+    /// Returns the id of the call's lane in the backlog. Most calls are in lane 0.
+    pub fn lane(&self) -> u64 {
+        let CallOptions { priority, queue, group_key, .. } = &self.options;
+        if priority.is_none() && queue.is_none() && group_key.is_none() && self.unfit.is_empty() {
+            return 0;
+        }
+        let mut bytes = vec![priority.is_some().into(), priority.unwrap_or(0).cast_unsigned()];
+        for name in [queue, group_key] {
+            bytes.extend(name.as_deref().unwrap_or_default().bytes().chain([0]));
+        }
+        bytes.extend(self.unfit.iter().flat_map(|release| release.0.to_be_bytes()));
+        identity_hash(&bytes)
+    }
+}
+
+/// Counts the calls of one lane. The record is stored only while the lane has calls.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Lane {
+    /// Calls in the backlog.
+    pub backlog: u64,
+    /// Admitted calls that have no worker yet.
+    pub admitted: u64,
+}
+
+/// Selects calls of a job. A call must meet all conditions that are set.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CallFilter {
+    /// The call is in one of these stages.
+    pub stages: Vec<CallStage>,
+    /// The call has this key.
+    pub key: Option<String>,
+    /// The message of the call's last failure contains this text, or its reason code equals this text.
+    pub error: Option<String>,
+    /// The call has failed with the [`calls::FailureCause`] that has this id.
+    pub cause: Option<u32>,
+}
+
+/// What a sweep does to each call that it selects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SweepAction {
+    /// Gives a failed or cancelled call a new round of tries.
+    Retry,
+    /// Cancels a call that has not ended, and dismisses a call that has failed.
+    Cancel,
+}
+
+/// A request to retry or cancel many calls, and its progress. Calls that are created or end after the request are left alone.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Sweep {
+    /// Serial number within the job, starting at 1.
+    pub number: u64,
+    /// What happens to the calls.
+    pub action: SweepAction,
+    /// Selects the calls.
+    pub filter: CallFilter,
+    /// The newest end time and the highest run number among the job's calls at the time of the request.
+    pub last: CallPosition,
+    /// Position at which the next step begins, or `None` if the sweep is complete.
+    pub next: Option<CallPosition>,
+    /// Number of calls that were in the filter's stages at the time of the request.
+    pub total: u64,
+    /// Number of calls that were compared with the filter so far.
+    pub examined: u64,
+    /// Number of calls that were retried or cancelled.
+    pub changed: u64,
+    /// Number of selected calls that were not retried, because they are LOST or because a later call has the same key.
+    pub skipped: u64,
+}
+
+/// How far the change of a job has been applied to its calls. A job has this record while the leader must propose `Sweep` for it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Refresh {
+    /// Admitted and prefetched calls with this or a higher run number may still have the old policies.
+    Calls(u64),
+    /// Lanes with this or a higher id may have calls to admit.
+    Lanes(u64),
+    /// All calls are up to date, but the job has an incomplete [`Sweep`].
+    Done,
+}
+
+/// What happened to the calls of a job in one minute.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct JobMinute {
+    /// Start of the minute.
+    pub begins: Timestamp,
+    /// Calls that were created.
+    pub arrived: u64,
+    /// Calls that have finished.
+    pub finished: u64,
+    /// Calls that have failed or were lost.
+    pub failed: u64,
+    /// Total duration of the last attempts of the finished calls.
+    pub ran_ms: u64,
+}
+
+impl JobMinute {
+    /// Number of minutes that a job keeps. The records form a ring, so each replaces the one of the day before.
+    pub const KEPT: u32 = 24 * 60;
+
+    /// Returns the place in the ring for the minute that contains `at`.
+    pub fn slot(at: Timestamp) -> u32 {
+        (at.as_millis() / 60_000).rem_euclid(Self::KEPT.into()) as u32
+    }
+}
+
+/// Returns the error for a task that was expected to be a job.
+pub fn not_a_job(task: impl std::fmt::Display) -> Rejection {
+    Rejection::invalid("job", format!("task {task} is not a job of an application, so it has no calls"))
+}

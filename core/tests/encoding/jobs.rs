@@ -1,0 +1,88 @@
+//! Examples of the commands and records of jobs.
+
+use super::{RUN, assert_golden, policy, run, spec, t};
+use sched_core::Command;
+use sched_core::ids::TaskRef;
+use sched_core::jobs::calls::FailureCause;
+use sched_core::jobs::{
+    CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Lane, NewCall, Refresh, Release, ReleaseId,
+    Sweep, SweepAction,
+};
+use sched_core::tables::codec::Kind;
+
+pub(super) const RELEASE: ReleaseId = ReleaseId(77);
+
+fn release() -> Release {
+    Release { id: ReleaseId::new("default", "shop", "v1"), definition: 5, since: t(6) }
+}
+
+fn filter() -> CallFilter {
+    CallFilter { stages: CallStage::ALL.into(), key: Some("k".into()), error: Some("e".into()), cause: Some(3) }
+}
+
+pub(super) fn status() -> JobStatus {
+    let sweep = Sweep {
+        number: 1,
+        action: SweepAction::Cancel,
+        filter: filter(),
+        last: (t(2), 3),
+        next: Some((t(1), 2)),
+        total: 9,
+        examined: 8,
+        changed: 5,
+        skipped: 2,
+    };
+    let (counts, oldest) = ([1, 2, 3, 4, 5, 6, 7], [Some(t(1)), None, Some(t(2))]);
+    JobStatus { releases: vec![release()], counts, oldest, sweeps: vec![sweep] }
+}
+
+pub(super) fn call() -> CallDetails {
+    CallDetails {
+        options: CallOptions {
+            priority: Some(-1),
+            queue: Some("q".into()),
+            tries: Some(2),
+            expires: Some(t(3)),
+            group_key: Some("g".into()),
+            key: Some("k".into()),
+            replaces: true,
+        },
+        arguments: b"[7]".into(),
+        argument_bytes: 300,
+        has_large_result: true,
+        created_at: Some(t(4)),
+        unfit: vec![RELEASE],
+        cause: Some(5),
+    }
+}
+
+pub(super) fn commands() -> [Command; 5] {
+    let (CallDetails { options, arguments, .. }, task) = (call(), TaskRef::Id(RUN.task));
+    let calls = vec![NewCall { job: "shop.send".into(), arguments, due: Some(t(1)), wait_ms_max: Some(2), options }];
+    [
+        Command::Enqueue { namespace: "n".into(), calls, new_jobs: vec![(spec(), policy())], default_quota: 9 },
+        Command::ChangeCalls { task: task.clone(), action: SweepAction::Retry, filter: filter() },
+        Command::Publish {
+            task,
+            add: Some(release()),
+            remove: vec![RELEASE],
+            policy: Some(spec().policy),
+            retires: true,
+        },
+        Command::Sweep { task: RUN.task },
+        Command::DeleteCalls { task: RUN.task, count: 3 },
+    ]
+}
+
+#[test]
+fn encodings_of_job_records_match_the_golden_files() {
+    assert_golden(Kind::Lane, &Lane { backlog: 1, admitted: 2 });
+    // The id of a lane is part of keys, so its hash belongs to the format too.
+    assert_golden(Kind::Refresh, &Refresh::Lanes(call().lane()));
+    assert_golden(Kind::FailureCause, &FailureCause { id: 1, count: 2, newest: 3, reason: run().reason, at: t(4) });
+    assert_golden(Kind::JobMinute, &JobMinute { begins: t(60_000), arrived: 1, finished: 2, failed: 3, ran_ms: 4 });
+    assert_golden(Kind::Published, &spec().policy);
+    assert_golden(Kind::CallKey, &vec![7u64, 9]);
+    assert_golden(Kind::BacklogBytes, &500u64);
+    assert_golden(Kind::Payload, &serde_bytes::ByteBuf::from(call().arguments));
+}

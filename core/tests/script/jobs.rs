@@ -1,0 +1,66 @@
+//! Verbs for jobs and their calls. `submit NAME job manual queue=Q` defines a job, and `open WORKER release=V` opens a worker for it.
+
+use super::words::{Line, labels, task_ref};
+use sched_core::jobs::{
+    APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId, SweepAction,
+    VERSION_LABEL,
+};
+use sched_core::{Command, TaskId, Timestamp};
+use std::collections::BTreeMap;
+
+/// Returns the labels of a worker, including those of its release.
+pub(super) fn worker_labels(line: &Line<'_>) -> BTreeMap<String, String> {
+    let mut all = labels(line, "labels");
+    if let Some(&version) = line.options.get("release") {
+        let own = [(NAMESPACE_LABEL, "default"), (APP_LABEL, "shop"), (VERSION_LABEL, version)];
+        all.extend(own.map(|(label, value)| (label.to_owned(), value.to_owned())));
+    }
+    all
+}
+
+/// Returns the command of a line, or `None` if the verb is not about jobs.
+pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> {
+    let job = *line.plain.first()?;
+    let text = |option: &str| line.options.get(option).map(|value| (*value).to_owned());
+    let release = |version: &str| ReleaseId::new("default", "shop", version);
+    let change = |action, stages: &[CallStage]| Command::ChangeCalls {
+        task: task_ref(job),
+        action,
+        filter: CallFilter { stages: stages.to_vec(), key: text("key"), error: text("error"), cause: None },
+    };
+    Some(match line.verb {
+        "call" => {
+            let call = NewCall {
+                job: job.to_owned(),
+                arguments: vec![b'0'; line.number("bytes").unwrap_or(1) as usize],
+                due: line.timestamp("at"),
+                wait_ms_max: line.number("max_wait"),
+                options: CallOptions {
+                    key: text("key"),
+                    group_key: text("group_key"),
+                    replaces: line.has("replace"),
+                    expires: line.timestamp("expires"),
+                    ..CallOptions::default()
+                },
+            };
+            Command::Enqueue {
+                namespace: "default".into(),
+                calls: vec![call; line.number("count").unwrap_or(1) as usize],
+                new_jobs: Vec::new(),
+                default_quota: line.number("quota").unwrap_or(u64::MAX),
+            }
+        }
+        "publish" => Command::Publish {
+            task: task_ref(job),
+            add: line.plain.get(1).map(|version| Release { id: release(version), definition: 0, since: now }),
+            remove: line.list("remove").map(release).collect(),
+            policy: None,
+            retires: false,
+        },
+        "retry-calls" => change(SweepAction::Retry, &[CallStage::Failed]),
+        "cancel-calls" => change(SweepAction::Cancel, &CallStage::UNFINISHED),
+        "dismiss-calls" => change(SweepAction::Cancel, &[CallStage::Failed]),
+        "sweep" => Command::Sweep { task: TaskId(job.parse().expect("task id")) },
+        _ => return None,
+    })
+}

@@ -1,0 +1,191 @@
+//! Handles `Enqueue`, which stores calls of jobs.
+//!
+//! A command has one request key. So each call with a `request_id` gets a command of its own, and all other calls share one.
+
+use crate::api::CallerApi;
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::tasks::changes::key_reused_error;
+use crate::auth::origin;
+use crate::leader::cluster::disk_guard;
+use crate::shared::StopOnFault;
+use crate::state;
+use crate::status::ApiError;
+use prost::Message;
+use sched_core::access::{ActionSummary, NamespaceRules};
+use sched_core::call::Call;
+use sched_core::config::Config;
+use sched_core::hash::stable_hash;
+use sched_core::ids::{RequestKey, TaskId};
+use sched_core::jobs::{APP_LABEL, CallOptions, CallStage, NewCall};
+use sched_core::limits::DURATION_MS_MAX;
+use sched_core::plan::WorkerRequirements;
+use sched_core::schedule::Schedule;
+use sched_core::tables::{Key, View, read_record};
+use sched_core::task::validate::{validate_duration, validate_name, validate_task_spec};
+use sched_core::task::{Policy, TaskSpec};
+use sched_core::{Command, CommandWithOrigin, Rejection, Reply, Timestamp};
+use sched_proto::action::Action;
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::v1::new_call::{Expiry, Start};
+use sched_proto::v1::{self, EnqueueReply, EnqueueRequest};
+use std::collections::BTreeSet;
+
+/// Larger requests are hashed and copied on another thread, so that they do not delay small ones.
+const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// By default, replacements can postpone a call by this many times its delay.
+const DELAYS_PER_WAIT_MAX: u64 = 10;
+
+pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<EnqueueReply, ApiError> {
+    let count = request.calls.len();
+    if !(1..=SUBMIT_MANY_ITEMS_MAX).contains(&count) {
+        return Err(Rejection::invalid("calls", format!("expected 1 to {SUBMIT_MANY_ITEMS_MAX}")).into());
+    }
+    disk_guard::reject_if_disks_low(&api.leadership)?;
+    let depends_on_time = request.calls.iter().any(|call| call.start.is_some() || call.expiry.is_some());
+    let now = if depends_on_time { api.leader_time().await? } else { api.clock.now() };
+    let is_small = request.encoded_len() <= INLINE_BYTES_MAX;
+    let (mut items, positions) = if is_small {
+        prepare(api, request, now)?
+    } else {
+        let owned = api.clone();
+        api.compute(move || prepare(&owned, request, now)).await??
+    };
+    let commands = items.len();
+    // A large call may fill its log entry, and `AssignSubmitted` would then follow the command of another caller.
+    let term = api.leadership.term().filter(|_| count == 1 && is_small);
+    let reservation = term.as_ref().and_then(|term| {
+        term.registry.reserve(&immediate_run_requirements(&api.replica.shared_view(), &items.first()?.command)?)
+    });
+    let sessions = reservation.iter().map(|reservation| reservation.session);
+    items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
+    let (mut runs, mut positions) = (vec![v1::RunId::default(); count], positions.into_iter());
+    for reply in api.propose(origin::current(), items).await.into_iter().take(commands) {
+        let Reply::Runs(stored) = reply? else { return Err(key_reused_error()) };
+        for (run, position) in stored.into_iter().zip(&mut positions) {
+            runs[position] = to_wire::run_id(run);
+        }
+    }
+    api.counters.submitted.add(count as u64);
+    Ok(EnqueueReply { runs })
+}
+
+/// Validates all calls, and returns their commands. For each call in these commands, it also returns its position in the request.
+fn prepare(
+    api: &CallerApi,
+    mut request: EnqueueRequest,
+    now: Timestamp,
+) -> Result<(Vec<CommandWithOrigin>, Vec<usize>), Rejection> {
+    let shared = api.take_request_key(&mut request)?;
+    let namespace = namespace_or_default(request.namespace);
+    validate_name("namespace", &namespace)?;
+    api.caller.access.check_call(Call::Enqueue, Some(&namespace))?;
+    // No read barrier is needed, because the leader's tables contain every acknowledged change.
+    let view = api.replica.shared_view();
+    NamespaceRules::read(&view, &namespace).or_stop().check(&namespace, ActionSummary::Worker)?;
+    let default_quota = disk_guard::default_backlog_quota(&api.leadership);
+    let mut numbered = Vec::from_iter(request.calls.iter().enumerate());
+    numbered.sort_by_key(|(_, call)| call.request_id.is_some());
+    let mut items = Vec::new();
+    for batch in numbered.chunk_by(|_, (_, next)| next.request_id.is_none()) {
+        let (mut context, mut calls, mut new_jobs, mut seen) = (shared.clone(), vec![], vec![], BTreeSet::new());
+        for (index, call) in batch {
+            let at_index = |error: Rejection| error.at_index(*index);
+            calls.push(read_call(call, now).map_err(at_index)?);
+            if seen.insert(&call.job) && find_job(&view, &namespace, &call.job).is_none() {
+                new_jobs.push(default_definition(&view, &namespace, &call.job).map_err(at_index)?);
+            }
+            if let Some(key) = call.request_id.clone() {
+                context.key = Some(RequestKey::Caller { namespace: namespace.clone(), key });
+                context.content = stable_hash(&call.encode_to_vec());
+            }
+        }
+        let namespace = namespace.clone();
+        items.push(context.to_proposal_item(Command::Enqueue { namespace, calls, new_jobs, default_quota }));
+    }
+    Ok((items, numbered.into_iter().map(|(index, _)| index).collect()))
+}
+
+/// Validates a call, and resolves its relative times.
+fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
+    wire.request_id.as_ref().map_or(Ok(()), |id| validate_name("request_id", id))?;
+    let after = |field, ms: u64| validate_duration(field, ms).map(|()| now.plus_millis(ms.cast_signed()));
+    let (due, delay_ms) = match wire.start {
+        Some(Start::AtUnixMs(ms)) => (Some(from_wire::instant("at", ms)?), None),
+        Some(Start::DelayMs(0)) | None => (None, None),
+        Some(Start::DelayMs(ms)) => (Some(after("delay", ms)?), Some(ms)),
+    };
+    let expires = wire.expiry.map(|expiry| match expiry {
+        Expiry::ExpiresAtUnixMs(ms) => from_wire::instant("expires", ms),
+        Expiry::ExpiresInMs(ms) => after("expires", ms),
+    });
+    let default_wait = delay_ms.filter(|_| wire.replace).map(|ms| DURATION_MS_MAX.min(ms * DELAYS_PER_WAIT_MAX));
+    let call = NewCall {
+        job: wire.job.clone(),
+        arguments: wire.args.to_vec(),
+        due,
+        wait_ms_max: wire.max_wait_ms.or(default_wait),
+        options: CallOptions {
+            // `validate` rejects `i8::MAX`, and names the accepted range.
+            priority: wire.priority.map(|priority| priority.try_into().unwrap_or(i8::MAX)),
+            queue: wire.queue.clone(),
+            tries: wire.tries,
+            expires: expires.transpose()?,
+            group_key: wire.group_key.clone(),
+            key: wire.key.clone(),
+            replaces: wire.replace,
+        },
+    };
+    call.validate().map(|()| call)
+}
+
+fn find_job(view: &impl View, namespace: &str, name: &str) -> Option<TaskId> {
+    read_record(view, &Key::Name(namespace, name)).or_stop()
+}
+
+/// Returns the definition that a job has until a worker publishes it.
+fn default_definition(view: &impl View, namespace: &str, name: &str) -> Result<(TaskSpec, Policy), Rejection> {
+    let define = || {
+        let (app, _) = name.split_once('.').filter(|(_, function)| !function.is_empty())?;
+        let action = Action::Worker(v1::WorkerAction { queue: app.to_owned(), job: true, ..Default::default() });
+        let spec = TaskSpec {
+            namespace: namespace.to_owned(),
+            name: Some(name.to_owned()),
+            labels: [(APP_LABEL.to_owned(), app.to_owned())].into(),
+            ..TaskSpec::new(Schedule::Manual, action.check_and_encode().ok()?)
+        };
+        let policy = validate_task_spec(&spec, &Config::read(view).or_stop().policy_defaults()).ok()?;
+        Some((spec, policy))
+    };
+    define().ok_or_else(|| Rejection::invalid("job", format!("{name:?} is not APP.FUNCTION, for example shop.send")))
+}
+
+/// Returns what the command's first call requires of a worker, if it can start at once without passing other calls of its job.
+fn immediate_run_requirements(view: &impl View, command: &Command) -> Option<WorkerRequirements> {
+    let Command::Enqueue { namespace, calls, .. } = command else { return None };
+    let call = calls.first().filter(|call| call.due.is_none() && call.options.queue.is_none())?;
+    let status = state::read_task_status(view, find_job(view, namespace, &call.job)?).or_stop()?;
+    let is_first = status.job.as_ref()?.count(&CallStage::WAITING) == 0;
+    (is_first && status.pause.is_none() && status.policy.run.group.is_none())
+        .then(|| WorkerRequirements::for_task(&status))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_delayed_replacement_gets_a_default_longest_wait() {
+        for (start, replace, max_wait_ms, expected) in [
+            (Start::DelayMs(7), true, None, Some(70)),
+            (Start::DelayMs(7), true, Some(9), Some(9)),
+            (Start::DelayMs(DURATION_MS_MAX), true, None, Some(DURATION_MS_MAX)),
+            (Start::DelayMs(7), false, None, None),
+            (Start::AtUnixMs(7), true, None, None),
+        ] {
+            let (job, key, start) = ("a.b".to_owned(), Some("k".to_owned()), Some(start));
+            let wire = v1::NewCall { job, key, start, replace, max_wait_ms, ..Default::default() };
+            assert_eq!(read_call(&wire, Timestamp::EPOCH).unwrap().wait_ms_max, expected, "{wire:?}");
+        }
+    }
+}

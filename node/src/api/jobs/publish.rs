@@ -1,0 +1,320 @@
+//! `ApplyApp` publishes the jobs that one release of an application declares in its code.
+//!
+//! The cluster cannot simply prefer the newest release, because a rollback brings back an old one. Instead, a job's definition changes only
+//! when all releases that know the job and have workers agree on it. Workers keep repeating the call. A repeated call completes an
+//! interrupted change, and undoes an outdated change that arrived late. If nothing has to change, it proposes nothing.
+
+use crate::api::CallerApi;
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::idempotency::RequestContext;
+use crate::api::tasks::apply::{submit_command, update_command};
+use crate::api::tasks::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables, load_task};
+use crate::auth::origin;
+use crate::leader::cluster::disk_guard;
+use crate::shared::StopOnFault;
+use crate::state;
+use crate::status::ApiError;
+use prost::Message;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_core::hash::stable_hash;
+use sched_core::ids::TaskRef;
+use sched_core::jobs::{APP_LABEL, CallStage, JobStatus, Release, ReleaseId};
+use sched_core::schedule::Schedule;
+use sched_core::tables::{Key, StagedView, Table, View, decode_record, read_record};
+use sched_core::task::{self, Policy, PolicySpec, TaskSpec, validate};
+use sched_core::workers::session::{Session, serves_queue};
+use sched_core::{Command, Rejection, Timestamp};
+use sched_document::{Task, differences};
+use sched_proto::action::Action;
+use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::v1::schedule::Form;
+use sched_proto::v1::{self, ApplyAppReply, ApplyAppRequest};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tonic::Code;
+
+/// Maximum number of task names to scan under the application's prefix. The limit leaves room for its old and new jobs, and for unrelated
+/// tasks with the same prefix.
+const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
+/// Maximum number of workers that a reply lists as holding up a change.
+const NAMED_WORKERS_MAX: usize = 10;
+
+pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
+    call.namespace = namespace_or_default(call.namespace);
+    check_and_label_jobs(&mut call)?;
+    api.read(Call::ApplyApp).await?.1.check_namespace(&call.namespace)?;
+    // Another release must not see a new definition before it is published, or it would take the new policies for an operator's.
+    let _lock = api.publishing[stable_hash(call.namespace.as_bytes()) as usize % api.publishing.len()].lock().await;
+    let (call, mut tries) = (Arc::new(call), 1..TRIES_ON_CONFLICT_MAX);
+    loop {
+        let (now, owned, call) = (api.leader_time().await?, api.clone(), call.clone());
+        let Plan { mut reply, changes, retirements, .. } = api.compute(move || Plan::new(&owned, &call, now)).await??;
+        match changes.propose(api, now).await {
+            // An operator has just changed one of the jobs, or a call has created it.
+            Err(ApiError(status))
+                if matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition)
+                    && tries.next().is_some() =>
+            {
+                continue;
+            }
+            outcome => outcome?,
+        }
+        for (name, changes) in retirements {
+            // An old job that has to stay, for example because another task needs it, must not keep the new release from working.
+            if changes.propose(api, now).await.is_err() {
+                reply.dequeued.retain(|dequeued| *dequeued != name);
+            }
+        }
+        return Ok(reply);
+    }
+}
+
+/// Validates the tasks, and marks them as jobs of the application.
+fn check_and_label_jobs(call: &mut ApplyAppRequest) -> Result<(), Rejection> {
+    validate::validate_name("namespace", &call.namespace)?;
+    validate::validate_name("app", &call.app)?;
+    validate::validate_name("version", &call.version)?;
+    if call.tasks.len() > SUBMIT_MANY_ITEMS_MAX {
+        return Err(Rejection::invalid("tasks", format!("expected at most {SUBMIT_MANY_ITEMS_MAX}")));
+    }
+    let (prefix, mut names) = (format!("{}.", call.app), BTreeSet::new());
+    for (index, task) in call.tasks.iter_mut().enumerate() {
+        let invalid = |field: &str, expected: &str| {
+            Err(Rejection::invalid(field, format!("expected {expected}")).at_index(index))
+        };
+        if !task.name().starts_with(&prefix) || !names.insert(task.name().to_owned()) {
+            return invalid("name", &format!("a name of its own that begins with {prefix:?}"));
+        }
+        if namespace_or_default(task.namespace.clone()) != call.namespace {
+            return invalid("namespace", &format!("{:?}, as in the call", call.namespace));
+        }
+        let form = task.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
+        if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_) | Form::Manual(_))) {
+            return invalid("schedule", "cron, every, rrule or manual");
+        }
+        let Some(v1::Action { kind: Some(Action::Worker(action)) }) = &mut task.action else {
+            return invalid("action", "a queue");
+        };
+        action.job = true;
+        task.labels.insert(APP_LABEL.to_owned(), call.app.clone());
+    }
+    Ok(())
+}
+
+/// A stored task whose name begins with the name of the application.
+struct StoredJob {
+    task: task::Task,
+    generation: u64,
+    is_paused: bool,
+    /// Empty if the task is not a job.
+    job: Box<JobStatus>,
+    /// The policies in the application's code, if a worker has ever published the job.
+    published: Option<PolicySpec>,
+}
+
+impl StoredJob {
+    /// Returns the tasks by name.
+    fn read_all(view: &impl View, call: &ApplyAppRequest) -> Result<BTreeMap<String, Self>, Rejection> {
+        let (from, to) = Key::task_names_range(&call.namespace, &format!("{}.", call.app));
+        let entries = view.scan(Table::Names, &from, &to, NAMES_MAX + 1).or_stop();
+        if entries.len() > NAMES_MAX {
+            let problem = format!("more than {NAMES_MAX} names begin with it and a dot; rename the other tasks");
+            return Err(Rejection::invalid("app", problem));
+        }
+        let jobs = entries.into_iter().filter_map(|(key, value)| {
+            let id = decode_record(Table::Names, &key, &value).or_stop();
+            let status = state::read_task_status(view, id).or_stop()?;
+            let stored = Self {
+                task: state::task(view, id).or_stop()?,
+                generation: status.generation,
+                is_paused: status.pause.is_some(),
+                job: status.job.unwrap_or_default(),
+                published: read_record(view, &Key::Published(id)).or_stop(),
+            };
+            Some((stored.task.spec.name.clone()?, stored))
+        });
+        Ok(jobs.collect())
+    }
+
+    /// Returns the policies that an operator has set.
+    fn overrides(&self) -> PolicySpec {
+        self.task.spec.policy.overrides_of(&self.published.clone().unwrap_or_default())
+    }
+}
+
+fn task_ref(spec: &TaskSpec) -> TaskRef {
+    TaskRef::Name { namespace: spec.namespace.clone(), name: spec.name.clone().unwrap_or_default() }
+}
+
+/// The changes that one `ApplyApp` call needs, and its reply if they succeed.
+struct Plan {
+    /// The caller's release.
+    own: ReleaseId,
+    /// The workers of each release that has any. The caller's release is always listed.
+    workers: BTreeMap<ReleaseId, Vec<Session>>,
+    reply: ApplyAppReply,
+    /// Changes of the jobs that the caller defines.
+    changes: Changes,
+    /// Changes of the jobs that no worker knows any more, by name.
+    retirements: Vec<(String, Changes)>,
+}
+
+impl Plan {
+    fn new(api: &CallerApi, call: &ApplyAppRequest, now: Timestamp) -> Result<Self, Rejection> {
+        let (view, own) = (api.replica.view(), ReleaseId::new(&call.namespace, &call.app, &call.version));
+        let workers = find_workers(&view, call, own);
+        let mut plan =
+            Self { own, workers, reply: Default::default(), changes: Default::default(), retirements: vec![] };
+        let mut stored = StoredJob::read_all(&view, call)?;
+        // While the disks are full, leave new jobs to a later call. Workers must still be able to start, and to work off a backlog.
+        let may_create = disk_guard::reject_if_disks_low(&api.leadership).is_ok();
+        for (index, sent) in call.tasks.iter().enumerate() {
+            let old = stored.remove(sent.name());
+            if old.is_some() || may_create {
+                plan.publish(sent, old, now).map_err(|error| error.at_index(index))?;
+            }
+        }
+        for (name, old) in stored.into_iter().filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&call.app))
+        {
+            plan.retire_if_forgotten(name, old);
+        }
+        Ok(plan)
+    }
+
+    /// Plans the changes for a job that the caller defines.
+    fn publish(&mut self, sent: &v1::TaskSpec, old: Option<StoredJob>, now: Timestamp) -> Result<(), Rejection> {
+        let (mut wanted, name) = (Task::from_message(sent.clone(), now)?, sent.name().to_owned());
+        let (task, mut policy) = (task_ref(&wanted.spec), Some(wanted.spec.policy.clone()));
+        // Hash the message, because `wanted` can contain the current time.
+        let definition = stable_hash(&sent.encode_to_vec());
+        let (mut add, mut remove, mut opposed) =
+            (Some(Release { id: self.own, definition, since: now }), vec![], vec![]);
+        for release in old.iter().flat_map(|old| &old.job.releases) {
+            match (self.workers.get(&release.id), release.id == self.own, release.definition == definition) {
+                (None, ..) => remove.push(release.id),
+                (_, true, true) => add = None,
+                (Some(workers), false, false) => opposed.extend(workers.iter().map(|session| &session.worker)),
+                _ => {}
+            }
+        }
+        if let Some(old) = old {
+            policy.take_if(|code| !opposed.is_empty() || old.published.as_ref() == Some(code));
+            wanted.spec.resolve_policy(&Policy::default())?;
+            wanted.spec.policy.merge(&old.overrides());
+            wanted.spec.resolve_policy(&Policy::default()).map_err(|error| {
+                let advice = format!("remove that with `schedcli update {name} --unset POLICY`");
+                Rejection::invalid("policy", format!("contradicts what an operator has set ({error}); {advice}"))
+            })?;
+            let set_at = old.task.last_change().schedule_set_at;
+            if !differences(&wanted.spec, wanted.starts_when_accepted, &old.task.spec, set_at).is_empty() {
+                if opposed.is_empty() {
+                    self.reply.updated.push(name);
+                    self.changes.definitions.push((wanted, Some(old.generation)));
+                }
+                let named = BTreeSet::from_iter(self.reply.waiting_for.iter().chain(opposed));
+                self.reply.waiting_for = named.into_iter().take(NAMED_WORKERS_MAX).cloned().collect();
+            }
+        } else {
+            self.reply.created.push(name);
+            self.changes.definitions.push((wanted, None));
+        }
+        if add.is_some() || policy.is_some() || !remove.is_empty() {
+            self.changes.publications.push(Command::Publish { task, add, remove, policy, retires: false });
+        }
+        Ok(())
+    }
+
+    /// Plans the changes for a job that the caller does not define. An application can have several kinds of workers that each know some of
+    /// its jobs, so only a release that serves the job's queue can tell that the job has left the code.
+    fn retire_if_forgotten(&mut self, name: String, old: StoredJob) {
+        let remove = Vec::from_iter(old.job.releases.iter().map(|release| release.id));
+        let serves = |session: &Session| serves_queue(&session.queues, old.task.spec.action.queue.as_deref());
+        let is_known = remove.iter().any(|release| self.workers.contains_key(release));
+        if is_known || old.job.count(&CallStage::WAITING) > 0 {
+            self.reply.unknown.push(name.clone());
+        }
+        if old.published.is_none() || is_known || !self.workers[&self.own].iter().any(serves) {
+            return;
+        }
+        // Keep a job that an operator has paused or changed, so that a rollback finds it that way.
+        let retires = old.job.count(&CallStage::ALL) == old.job.count(&CallStage::HISTORY)
+            && !old.is_paused
+            && old.overrides() == PolicySpec::default();
+        let (task, mut changes) = (task_ref(&old.task.spec), Changes::default());
+        if retires {
+            self.reply.dequeued.push(name.clone());
+        } else if old.task.spec.schedule != Schedule::Manual {
+            let mut spec =
+                TaskSpec { schedule: Schedule::Manual, bounds: Default::default(), zone: None, ..old.task.spec };
+            spec.policy.unset("needs");
+            let manual = Task { spec, late_ok: false, request_id: None, starts_when_accepted: false };
+            changes.definitions.push((manual, Some(old.generation)));
+        }
+        if retires || !remove.is_empty() {
+            changes.publications.push(Command::Publish { task, add: None, remove, policy: None, retires });
+        }
+        self.retirements.push((name, changes));
+    }
+}
+
+/// Returns the application's workers by release. It reads the stored sessions instead of the live connections, because after an election
+/// some workers may not have reconnected yet. It ignores workers that lack permission to publish, because any worker can give itself the
+/// application's labels.
+fn find_workers(view: &impl View, call: &ApplyAppRequest, own: ReleaseId) -> BTreeMap<ReleaseId, Vec<Session>> {
+    let mut workers = BTreeMap::from([(own, Vec::new())]);
+    for (_, session) in state::sessions(view).or_stop() {
+        if !session.closing
+            && session.labels.get(APP_LABEL) == Some(&call.app)
+            && let Some(release) = ReleaseId::of_worker(&session.labels)
+            && let Ok(access) = Access::read(view, session.principal).or_stop()
+            && access.check_call(Call::ApplyApp, Some(&call.namespace)).is_ok()
+        {
+            workers.entry(release).or_default().push(session);
+        }
+    }
+    workers
+}
+
+#[derive(Default)]
+struct Changes {
+    /// New definitions, each with the generation that it replaces if the job exists.
+    definitions: Vec<(Task, Option<u64>)>,
+    /// `Publish` commands.
+    publications: Vec<Command>,
+}
+
+impl Changes {
+    /// Tries the commands on a copy of the tables, and proposes them only if they all succeed. If one job is invalid, no job is changed.
+    async fn propose(self, api: &CallerApi, now: Timestamp) -> Result<(), ApiError> {
+        let (context, mut definitions) = (RequestContext::without_key(&api.caller), Vec::new());
+        for (wanted, generation) in self.definitions {
+            definitions.push(context.to_proposal_item(match generation {
+                None => submit_command(api, &context, wanted, now).await?,
+                Some(generation) => {
+                    let mut stored = load_task(api, &task_ref(&wanted.spec))?;
+                    // The update must fail if the job has changed since the plan, and must inherit no policy from the old code.
+                    (stored.status.generation, stored.published) = (generation, PolicySpec::default());
+                    update_command(api, &context, wanted, stored, now).await?.0
+                }
+            }));
+        }
+        // Publish only after the definitions are stored. Within one log entry, `Publish` would also take effect after a rejected `Update`.
+        // Calls would then start with the old policies, and those would count as an operator's from then on.
+        let steps = [definitions, self.publications.into_iter().map(|it| context.to_proposal_item(it)).collect()];
+        let copies = steps.concat();
+        if copies.is_empty() {
+            return Ok(());
+        }
+        let view = api.replica.view();
+        let rehearse = move || {
+            let mut tables = StagedView::new(&view);
+            copies.into_iter().try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
+        };
+        api.compute(rehearse).await??;
+        for items in steps {
+            api.propose(origin::current(), items).await.into_iter().try_for_each(|outcome| outcome.map(drop))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,25 @@
+//! The sweeper continues the work on many calls of a [job](sched_core::jobs): a retry, a cancel, a pause or a change of policies.
+//!
+//! Jobs take turns, and only one step is in flight. So any other command waits for at most one step.
+
+use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::shared::StopOnFault;
+use crate::state;
+use sched_core::command::Command;
+use std::sync::Arc;
+
+/// Proposes `Sweep` for each job that needs it, until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    loop {
+        let jobs = state::jobs_to_sweep(&term.replica.view()).or_stop();
+        if jobs.is_empty() {
+            term.sweep.notified().await;
+        }
+        for task in jobs {
+            if let Err(e) = propose_one(&term, Command::Sweep { task }).await {
+                tracing::info!(error = %e, %task, "sweep postponed");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! HTTP routes for the calls of jobs.
+
+use super::call::call;
+use super::raw_json;
+use super::response::json_response;
+use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route, route};
+use sched_core::Rejection;
+use sched_document::request::{Duration, RequestScope, Time};
+use sched_document::{Object, ParseError};
+use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::v1::new_call::{Expiry, Start};
+use sched_proto::v1::{self, CallChange};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+pub(super) fn routes() -> Vec<Route> {
+    let sweep = |path, change: CallChange, summary| {
+        call!(POST path ChangeCallsRequest { task: path_task, filter.key: query, filter.error: query, filter.cause: query }, summary)
+            .request(move |_| Ok(v1::ChangeCallsRequest { change: change.into(), ..Default::default() }))
+            .document()
+    };
+    vec![
+        route!(POST "/calls" [Enqueue] enqueue => v1::EnqueueReply, "Accepts a list of up to 1000 calls of jobs")
+            .with_namespace_parameter(NAMESPACE_OF_NAMES)
+            .body::<NewCall>()
+            .with_body_kind(BodyKind::UnparsedList),
+        sweep("/tasks/{task}/calls/retry", CallChange::Retry, "Retries the matching failed calls of a job"),
+        sweep("/tasks/{task}/calls/cancel", CallChange::Cancel, "Cancels the matching calls of a job"),
+        sweep("/tasks/{task}/calls/dismiss", CallChange::Dismiss, "Dismisses the matching failed calls of a job"),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewCall {
+    /// Name of the job: its application, a dot, and its function, as in shop.send
+    job: String,
+    /// The arguments: any JSON of at most 1 MiB; the worker gets the same bytes
+    #[serde(rename = "args")]
+    #[schemars(with = "Option<serde_json::Value>")]
+    _args: Option<IgnoredAny>,
+    /// The bytes of `args`.
+    #[serde(skip)]
+    raw_args: Vec<u8>,
+    /// The call is due after this time
+    delay: Option<Duration>,
+    /// The call is due at this instant
+    at: Option<Time>,
+    /// The call fails unless it has started by this instant, or within this length of time from now
+    expires: Option<String>,
+    /// Of the job's calls with the same key, at most one runs and one waits
+    key: Option<String>,
+    /// What happens to a waiting call with the same key; keep by default
+    if_exists: Option<IfExists>,
+    /// Longest time by which replacements can postpone a call; ten times `delay` by default
+    max_wait: Option<Duration>,
+    /// The job's rate and concurrency limits count separately for each group key, such as the id of a customer
+    group_key: Option<String>,
+    /// Replaces the job's priority
+    #[schemars(range(min = -100, max = 100))]
+    priority: Option<i32>,
+    /// Replaces the job's queue
+    queue: Option<String>,
+    /// Replaces the job's number of tries
+    tries: Option<u32>,
+    /// An idempotency key for this call alone
+    request_id: Option<String>,
+}
+
+#[derive(PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum IfExists {
+    Keep,
+    Replace,
+}
+
+async fn enqueue(input: &ParsedRequest) -> HandlerResult {
+    let (namespace, scope, mut calls) = (input.namespace().to_owned(), input.request_scope(), Vec::new());
+    for (index, Object(call)) in input.take_body(parse_calls).await?.into_iter().enumerate() {
+        calls.push(call.into_message(&scope).map_err(|error| error.at_index(index))?);
+    }
+    let request = Some(input.key.to_request_key(&namespace));
+    Ok(json_response(&input.call_grpc(v1::EnqueueRequest { request, namespace, calls }).await?))
+}
+
+fn parse_calls(json: &[u8]) -> Result<Vec<Object<NewCall>>, ParseError> {
+    // Count the calls first, because a parsed call can take far more memory than its text.
+    let written = Vec::from_iter(raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1));
+    if written.len() > SUBMIT_MANY_ITEMS_MAX {
+        let problem = format!("expected at most {SUBMIT_MANY_ITEMS_MAX} calls");
+        return Err(ParseError { field: String::new(), problem, is_malformed: false });
+    }
+    let mut calls: Vec<Object<NewCall>> = sched_document::from_json(json)?;
+    for (Object(call), object) in calls.iter_mut().zip(written) {
+        call.raw_args = raw_json::member(object, "args").unwrap_or_default().to_vec();
+    }
+    Ok(calls)
+}
+
+impl NewCall {
+    fn into_message(self, scope: &RequestScope<'_>) -> Result<v1::NewCall, Rejection> {
+        let start = match (self.delay, Time::optional_unix_ms(&self.at, "at", scope)?) {
+            (Some(_), Some(_)) => {
+                return Err(Rejection::invalid("at", "is given beside `delay`; expected one of them"));
+            }
+            (delay, at) => delay.map(|delay| Start::DelayMs(delay.ms)).or(at.map(Start::AtUnixMs)),
+        };
+        let expiry = self.expires.map(|text| match text.parse() {
+            Ok(Duration { ms }) => Ok(Expiry::ExpiresInMs(ms)),
+            Err(_) => Time::from(text).unix_ms("expires", scope).map(Expiry::ExpiresAtUnixMs),
+        });
+        Ok(v1::NewCall {
+            job: self.job,
+            args: self.raw_args.into(),
+            start,
+            expiry: expiry.transpose()?,
+            key: self.key,
+            replace: self.if_exists == Some(IfExists::Replace),
+            max_wait_ms: self.max_wait.map(|wait| wait.ms),
+            group_key: self.group_key,
+            priority: self.priority,
+            queue: self.queue,
+            tries: self.tries,
+            request_id: self.request_id,
+        })
+    }
+}
