@@ -10,6 +10,7 @@
 
 mod access;
 mod calendars;
+mod calls;
 mod children;
 mod rng;
 mod workers;
