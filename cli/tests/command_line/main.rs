@@ -15,6 +15,7 @@ mod export;
 mod fixture;
 mod golden;
 mod import;
+mod jobs;
 mod messages;
 mod next;
 mod support;
