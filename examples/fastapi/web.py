@@ -1,7 +1,6 @@
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse
 from jobs import Invoice, Order, write_invoice
-from pydantic import PositiveInt
 
 from sched_client import errors
 
@@ -9,13 +8,13 @@ api = FastAPI()
 
 
 @api.post("/invoices", status_code=202)
-async def order_invoice(order: Order) -> dict[str, int]:
+async def order_invoice(order: Order) -> dict[str, str]:
     handle = await write_invoice.options(key=str(order.id)).aenqueue(order)
     return {"id": handle.id}
 
 
 @api.get("/invoices/{id}")
-async def get_invoice(id: PositiveInt) -> Invoice:
+async def get_invoice(id: str) -> Invoice:
     try:
         return await write_invoice.handle(id).aresult(timeout=2)
     except TimeoutError:

@@ -18,9 +18,12 @@ class JobDecorator(Protocol):
 
 
 class App:
-    """A set of jobs. ``name`` is the name of their queue, and the prefix for the names of their periodic tasks. The app connects to the
-    cluster on its first request.
+    """A set of jobs. ``name`` is the name of their queue, and the prefix for their names in the cluster. The app connects
+    on its first request.
     """
+
+    #: Whether ``_find_job`` can find jobs that are not in ``jobs`` yet.
+    _imports_jobs = False
 
     def __init__(self, name: str, client: Client | None = None) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
@@ -53,8 +56,8 @@ class App:
         sending, some calls may already be enqueued.
         """
         calls, backend = list(calls), self._backend
-        accepted = backend.enqueue_many(call.document for call in calls)
-        return [Handle(task.id, call.job, backend) for call, task in zip(calls, accepted, strict=True)]
+        runs = backend.enqueue_calls(call.document for call in calls)
+        return [Handle(run, call.job, backend) for call, run in zip(calls, runs, strict=True)]
 
     async def aenqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
         """Async version of :meth:`enqueue_many`."""

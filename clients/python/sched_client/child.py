@@ -2,9 +2,9 @@
 
 Jobs run in the main thread, and this module starts no other thread. So jobs may fork, handle signals, and use gevent.
 
-Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start`` and ``stop``. The child sends ``ready``, ``output``,
-``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. The child reads no messages while a plain job runs, so the
-parent stops such a job with a signal.
+Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop`` and ``find``. The child sends ``ready``,
+``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. The child reads no messages while a
+plain job runs, so the parent stops such a job with a signal.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ import sys
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -40,9 +40,10 @@ STOP_SIGNAL = signal.SIGUSR2
 OUTPUT_BYTES_MAX = 16 * 1024
 #: Maximum size of a reason or message, in bytes. The whole traceback is still available in the attempt's output.
 TEXT_BYTES_MAX = 1000
-#: How long to postpone a job that this worker's application does not define. During a deployment, a worker with newer code may be able to
-#: run the job.
-UNKNOWN_JOB_DELAY = "5s"
+
+
+class Unfit(Exception):
+    """This version of the application cannot run the call. During a deployment, another version may be able to."""
 
 
 def encode_message(kind: str, attempt: str, value: Any) -> bytes:
@@ -124,8 +125,18 @@ class Runner:
                 self._inbox.popleft()
                 if kind == "start":
                     contextvars.copy_context().run(self._run_plain, start)
+                elif kind == "find":
+                    self._import_job(start)
         except (EOFError, ConnectionError):
             self._asyncio.close()
+
+    def _import_job(self, name: str) -> None:
+        """Describes a job to the parent, if the application can import it."""
+        try:
+            if job := self._app._find_job(name):
+                self._send("found", "", _describe_jobs([job]))
+        except (Exception, SystemExit):
+            traceback.print_exc()
 
     async def _serve_async(self) -> None:
         """Runs ``async`` jobs until a synchronous job arrives. All jobs use the same event loop, so they can share connection pools."""
@@ -163,7 +174,7 @@ class Runner:
     def _run_plain(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
             self._plain = CURRENT.get()
-            job, call = self._bind(start.get("payload"))
+            job, call = self._bind(start)
             try:
                 self._is_stoppable = True
                 value = call()
@@ -188,7 +199,7 @@ class Runner:
 
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
-            job, call = self._bind(start["payload"])
+            job, call = self._bind(start)
             report["result"] = job._encode_result(await call())
 
     @contextmanager
@@ -204,7 +215,7 @@ class Runner:
             # If this process was forked by the job, re-raise the exception, so that `sys.exit` still ends the process.
             if self._channel < 0:
                 raise
-            report = _report_error(error)
+            report = _report_error(error, getattr(self._app.jobs.get(start["job"]), "__module__", None) or "")
         CURRENT.set(None)
         self._plain = None
         task = self._tasks.pop(attempt, None)
@@ -214,7 +225,7 @@ class Runner:
         elif report["outcome"] == "failed" and self._leftovers.has_processes():
             damage = "a failed job has left processes behind"
         else:
-            damage = self._restore_process() or self._leftovers.find_leak(job_name(start.get("payload")))
+            damage = self._restore_process() or self._leftovers.find_leak(start["job"])
         self._send("ended", attempt, [report, damage, self._leftovers.has_threads()])
 
     def _restore_process(self) -> str:
@@ -230,17 +241,15 @@ class Runner:
             return f"its folder or output is broken: {error}"
         return ""
 
-    def _bind(self, payload: Any) -> tuple[Job[..., Any, Any], Callable[[], Any]]:
-        name = job_name(payload)
-        if not name:
-            raise GiveUp('the payload names no job; expected {"job": NAME, "args": {…}}')
-        job = self._app._find_job(name)
-        if job is None:
-            raise Snooze(UNKNOWN_JOB_DELAY, f"worker {self._worker} does not know the job {name!r}")
+    def _bind(self, start: dict[str, Any]) -> tuple[Job[..., Any, Any], Callable[[], Any]]:
+        # A published job can be missing if this process was started after the code on disk had changed.
+        if (job := self._app._find_job(start["job"])) is None:
+            raise Unfit(f"the worker's code no longer has the job {start['job']!r}")
         try:
-            return job, job._bind(payload.get("args"))
+            # Arguments that are not JSON arrive as a text in Base64. They must be rejected, and not be taken for no arguments.
+            return job, job._bind(start.get("payload", start.get("payload_base64")))
         except WrongArguments as error:
-            raise GiveUp(f"wrong arguments for {error}") from None
+            raise Unfit(f"wrong arguments for {error}") from None
 
     def _receive(self) -> None:
         data = os.read(self._channel, 65536) if self._channel >= 0 else b""
@@ -289,19 +298,15 @@ class Runner:
         )
 
 
-def job_name(payload: object) -> str:
-    """Returns the job name in a payload, or an empty string if the payload has no valid name."""
-    name = payload.get("job") if isinstance(payload, dict) else None
-    return name if isinstance(name, str) else ""
-
-
 def _raise_stopped() -> None:
     raise Stopped
 
 
-def _report_error(error: BaseException) -> dict[str, Any]:
+def _report_error(error: BaseException, module: str) -> dict[str, Any]:
     if isinstance(error, FailureWithResult) and error.__cause__:
-        return {**_report_error(error.__cause__), "result": error.result}
+        return {**_report_error(error.__cause__, module), "result": error.result}
+    if isinstance(error, Unfit):
+        return {"outcome": "unfit", "reason": _shorten(error)}
     error = unwrap_decision(error)
     if isinstance(error, Snooze):
         return {"outcome": "snoozed", "delay": error.delay, "reason": _shorten(error)}
@@ -311,9 +316,22 @@ def _report_error(error: BaseException) -> dict[str, Any]:
     # Ignore errors while printing, because the job may have replaced or broken standard error.
     with suppress(Exception):
         traceback.print_exception(error.with_traceback(frames))
-    if isinstance(error, GiveUp):
-        return {"outcome": "failed", "retry": False, "reason": _shorten(error)}
-    return {"outcome": "failed", "reason": _shorten(traceback.format_exception_only(error)[0].strip())}
+    # Unlike `str(error)`, this works even if the exception's `__str__` raises.
+    message = str(traceback.TracebackException(type(error), error, None))
+    reason = f"{type(error).__name__}{_find_place(error, module)}: {message}".removesuffix(": ")
+    return {"outcome": "failed", "retry": not isinstance(error, GiveUp), "reason": _shorten(reason)}
+
+
+def _find_place(error: BaseException, module: str) -> str:
+    """Names the innermost frame in the application's own code, by which the cluster groups failures. That code is the package of the job's
+    ``module``, and all that is not installed as a library.
+    """
+    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
+        package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
+        is_library = package in sys.stdlib_module_names or "-packages/" in file or os.path.dirname(file) == os.path.dirname(__file__)
+        if not file.startswith("<") and (package == module.partition(".")[0] or not is_library):
+            return f" in {frame.f_code.co_name} ({os.path.basename(file)}:{line})"
+    return ""
 
 
 def _shorten(text: object) -> str:
@@ -328,16 +346,18 @@ def _load_app(target: str) -> App:
     return app
 
 
+def _describe_jobs(jobs: Iterable[Job[..., Any, Any]]) -> Any:
+    return json.loads(to_json({job.name: job._describe() for job in jobs}))
+
+
 def _describe_app(app: App) -> dict[str, Any]:
-    jobs, client = [app.jobs[name] for name in sorted(app.jobs)], app.client
-    for job in jobs:
-        # Evaluate the type hints now. A type that JSON cannot represent then fails at the worker's start, and not later when the job runs.
-        job._signature()
+    jobs, client = app.jobs.values(), app.client
     return {
         "name": app.name,
         "queues": sorted(app._queues()),
         "async_jobs": [job.name for job in jobs if job.is_async],
-        "periodic": json.loads(to_json([document for job in jobs if (document := job._periodic_document())])),
+        "jobs": _describe_jobs(jobs),
+        "imports_jobs": app._imports_jobs,
         "client": {"endpoints": client._transport.addresses, "token": client._token, "namespace": client.namespace},
     }
 

@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -10,12 +11,12 @@ from typing import Any, Self
 from urllib.parse import quote, urlencode
 
 from .encoding import to_json
-from .errors import SchedError, Unreachable, from_problem
+from .errors import NotFound, SchedError, Unreachable, from_problem
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
 
-#: Maximum number of tasks and bytes in a batch. Both are well below what a node accepts in one request.
-BATCH_TASKS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
+#: Maximum number of items and bytes in a batch. Both are well below what a node accepts in one request. A larger item is sent alone.
+BATCH_ITEMS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
 #: Maximum time that one long-poll request waits, in seconds. The client notices an unresponsive node only after this time.
 WAIT_MAX = 5.0
 ENDED_STATES = ("FINISHED", "FAILED", "TERMINATED")
@@ -107,6 +108,19 @@ class Client:
             answer = self._transport.request("POST", f"/v1/batch?{self._scope}", batch, deadline=self.deadline, check=_check_batch)
             accepted += map(_to_accepted, answer["results"])
         return accepted
+
+    def enqueue_calls(self, calls: Iterable[Mapping[str, Any]]) -> list[str]:
+        """Sends calls of jobs in batches, and returns the ids of their runs. After an error, earlier batches stay enqueued."""
+        path, batches = f"/v1/calls?{self._scope}", _join_batches([to_json(call) for call in calls])
+        return [run for batch in batches for run in self._transport.request("POST", path, batch, deadline=self.deadline)["runs"]]
+
+    def get_run(self, run: str) -> Record:
+        """Reads a run, such as ``"42:3"``."""
+        return Record(self.request("GET", _run_path(run)))
+
+    def cancel_run(self, run: str) -> None:
+        """Cancels a run that has not ended, or dismisses a call that has failed."""
+        self.request("POST", f"{_run_path(run)}/cancel")
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:
         """Removes a task from the queue permanently. ``kill`` also cancels the task's runs that have not ended."""
@@ -201,6 +215,13 @@ class Client:
             yield from map(Record, page[field])
 
 
+def _run_path(run: str) -> str:
+    # The id may come from a visitor of a web site, who must not be able to choose the route.
+    if not re.fullmatch(r"[1-9][0-9]{0,17}:[1-9][0-9]{0,17}", str(run)):
+        raise NotFound({"status": 404, "code": "not_found", "detail": f"{run!r} is not the id of a run, such as '42:7'"})
+    return f"/v1/runs/{run}"
+
+
 def _to_accepted(answer: Mapping[str, Any]) -> Accepted:
     next_run = answer.get("next_run")
     return Accepted(answer["id"], answer.get("name"), answer["state"], datetime.fromisoformat(next_run) if next_run else None)
@@ -210,7 +231,7 @@ def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
     start = size = 0
     for end, document in enumerate(documents, 1):
         size += len(document)
-        if end == len(documents) or end - start == BATCH_TASKS_MAX or size >= BATCH_BYTES_MAX:
+        if end == len(documents) or end - start == BATCH_ITEMS_MAX or size + len(documents[end]) > BATCH_BYTES_MAX:
             yield b"[%b]" % b",".join(documents[start:end])
             start, size = end, 0
 

@@ -8,9 +8,9 @@ passes to the next try. So this backend needs no database table.
 from __future__ import annotations
 
 import functools
-import re
+import inspect
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from importlib import import_module
@@ -31,8 +31,8 @@ from django.utils.module_loading import autodiscover_modules
 from .app import App
 from .client import Client
 from .context import FailureWithResult, GiveUp, Snooze, Stopped, current, unwrap_decision
-from .encoding import RESULT_BYTES_MAX, Duration, check_json, require_stored, to_json, unstored_result
-from .errors import JobCancelled, JobFailed, NotFound
+from .encoding import UNSTORED, Duration, check_json, check_size, require_stored, to_json, unstored_result
+from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Job, JobOptions, offload
 
 if TYPE_CHECKING:
@@ -41,16 +41,19 @@ if TYPE_CHECKING:
 else:
     DjangoTask, DjangoResult = base.Task, TaskResult
 
-#: Only this many bytes from the end of a traceback are kept, so that several tracebacks fit into a result.
-TRACEBACK_BYTES_MAX = 3000
+#: Maximum size of all errors in a result, and of the end of each traceback. The result of a failed try must stay below 16 KiB.
+ERROR_BYTES_MAX, TRACEBACK_BYTES_MAX = 16_000, 3000
+#: The cluster keeps only short arguments of a finished call, but Django's results show them. So arguments of these sizes are copied into
+#: the job's result.
+COPIED_CALL_BYTES = range(1024, 64 * 1024)
 _STATUSES = {
     "PENDING": TaskResultStatus.READY,
     "ASSIGNED": TaskResultStatus.RUNNING,
     "RUNNING": TaskResultStatus.RUNNING,
     "FINISHED": TaskResultStatus.SUCCESSFUL,
 }
-#: The declared periodic tasks, keyed by the backend's alias and the task's module path.
-_periodic: dict[tuple[str, str], Task] = {}
+#: The declared tasks, keyed by the backend's alias and the task's module path.
+_declared: dict[tuple[str, str], DjangoTask] = {}
 #: Django creates a backend for each thread. Caching the client lets these backends share their connections.
 _shared_client = functools.cache(Client)
 
@@ -101,9 +104,8 @@ class Backend(BaseTaskBackend):
 
     def validate_task(self, task: DjangoTask) -> None:
         super().validate_task(task)
-        # Register periodic tasks here, because Django keeps no list of tasks, but calls this method for every new task.
-        if isinstance(task, Task) and (task.cron or task.every):
-            _periodic.setdefault((self.alias, task.module_path), task)
+        # Register the task here, because Django keeps no list of tasks, but calls this method for every new task.
+        _declared.setdefault((self.alias, task.module_path), task)
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
         result = self._submit(task, args, kwargs)
@@ -118,21 +120,15 @@ class Backend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> Result:
-        found = re.fullmatch(r"([1-9][0-9]{0,17}):([1-9][0-9]{0,8})", str(result_id))
-        if not found:
-            raise TaskResultDoesNotExist(result_id)
         try:
-            stored = self.app.client.get_task(found[1])
-            is_deferred = found[2] == "1" and not stored.runs_created
-            run = None if is_deferred else self.app.client.request("GET", f"/v1/runs/{result_id}")
+            run = self.app.client.get_run(result_id)
         except NotFound:
             raise TaskResultDoesNotExist(result_id) from None
-        match stored.document:
-            case {"action": {"payload": {"job": str(path), "args": dict(call)}}} if task := _import_task(path):
-                result = self._build_result(task, result_id, call)
-            case _:
-                raise TaskResultDoesNotExist(result_id)
-        _copy_run(result, run or {"state": stored.state if stored.ended_at else "PENDING", "ended_at": stored.ended_at})
+        owner, _, path = (run.get("name") or "").partition(".")
+        if owner != self.app.name or not (task := _import_task(path)):
+            raise TaskResultDoesNotExist(result_id)
+        result = self._build_result(task, result_id, run.get("args") or (run.get("result") or {}).get("call", {}))
+        _copy_run(result, run)
         return result
 
     async def aget_result(self, result_id: str) -> Result:
@@ -140,7 +136,12 @@ class Backend(BaseTaskBackend):
 
     def _submit(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
         self.validate_task(task)
-        job = self.app.build_job(task)
+        job = self.app.add_job(task)
+        # Send only what `using` has changed, so that the other options follow the deployed code.
+        if task.priority != job.task.priority:
+            job = job.options(priority=int(task.priority))
+        if task.queue_name != job.task.queue_name:
+            job = job.options(queue=self.app._queue(task.queue_name))
         call = {
             "args": normalize_json(args),
             "kwargs": normalize_json(kwargs),
@@ -151,7 +152,7 @@ class Backend(BaseTaskBackend):
             job = job.options(at=_to_aware(task.run_after))
             call["run_after"] = _to_aware(task.run_after).isoformat()
         result = self._build_result(task, "", call)
-        _update(result, id=f"{job.enqueue(**call).id}:1")
+        _update(result, id=job.enqueue(**call).id)
         return result
 
     def _build_result(self, task: DjangoTask, id: str, call: Mapping[str, Any]) -> Result:
@@ -188,10 +189,11 @@ class Backend(BaseTaskBackend):
             if isinstance(decision, GiveUp) or context.try_number >= getattr(task, "tries", 1):
                 self._finish(result, TaskResultStatus.FAILED, None)
             raise FailureWithResult(_save(result, None)) from error
+        copied = {"call": call} if len(to_json(call)) in COPIED_CALL_BYTES else {}
         try:
-            state = _save(result, normalize_json(value))
+            state = _save(result, normalize_json(value), **copied)
         except Exception as error:
-            state = _save(result, unstored_result(error))
+            state = _save(result, unstored_result(error), **copied)
         self._finish(result, TaskResultStatus.SUCCESSFUL, state["value"])
         return state
 
@@ -200,33 +202,60 @@ class Backend(BaseTaskBackend):
         signals.task_finished.send_robust(type(self), task_result=result)
 
 
-class _TaskApp(App):
-    """The app that holds a backend's jobs. It imports each Django task lazily, when the first call to that task arrives."""
+class _TaskJob(Job[..., Any, Any]):
+    """The job that runs a Django task."""
 
-    def __init__(self, backend: Backend, name: str, client: Client | None) -> None:
-        super().__init__(name, client)
-        self._tasks = backend
-
-    def build_job(self, task: DjangoTask) -> Job[..., Any, Any]:
+    def __init__(self, app: _TaskApp, task: DjangoTask) -> None:
         def run(**call: Any) -> Any:
             # Clean up database connections before and after the job, as Django does around a request.
             reset_queries()
             close_old_connections()
             try:
-                return self._tasks._execute(task, call)
+                return app._tasks._execute(task, call)
             finally:
                 close_old_connections()
 
         options = {name: value for name in JobOptions.__annotations__ if (value := getattr(task, name, None)) is not None}
-        options.update(name=task.module_path, queue=self._queue(task.queue_name), priority=int(task.priority))
+        options.update(name=task.module_path, queue=app._queue(task.queue_name), priority=int(task.priority))
         options.setdefault("tries", 1)
         if "cron" in options:
             options.setdefault("tz", settings.TIME_ZONE)
-        return Job(self, run, cast(JobOptions, options))
+        super().__init__(app, run, cast(JobOptions, options))
+        self.task, self.__module__ = task, task.func.__module__
+        # Do not look through decorators, because they can supply arguments.
+        self._accepted = inspect.signature(task.func, follow_wrapped=False)
+
+    def _describe(self) -> dict[str, Any]:
+        parameters = [(one.name, one.kind, one.default is one.empty) for one in self._accepted.parameters.values()]
+        return super()._describe() | {"parameters": parameters}
+
+    def _bind(self, arguments: Any) -> Callable[[], Any]:
+        run, call = super()._bind(arguments), arguments or {}
+        try:
+            self._accepted.bind(*([None] if self.task.takes_context else []), *call.get("args", []), **call.get("kwargs", {}))
+        except TypeError as error:
+            raise WrongArguments(f"{self.name}: {error}") from None
+        return run
+
+
+class _TaskApp(App):
+    """The app that holds a backend's jobs. A worker imports a task that it does not know when the cluster has calls of it."""
+
+    _imports_jobs = True
+
+    def __init__(self, backend: Backend, name: str, client: Client | None) -> None:
+        super().__init__(name, client)
+        self._tasks = backend
+
+    def add_job(self, task: DjangoTask) -> _TaskJob:
+        """Returns the job of a task. Its options are those of the declaration, even if ``task`` is a copy from ``using``."""
+        if (path := task.module_path) not in self.jobs:
+            self.jobs[path] = _TaskJob(self, _import_task(path) or task)
+        return cast(_TaskJob, self.jobs[path])
 
     def _find_job(self, name: str) -> Job[..., Any, Any] | None:
         if name not in self.jobs and (task := _import_task(name)):
-            self.jobs[name] = self.build_job(task)
+            self.add_job(task)
         return self.jobs.get(name)
 
     def _queue(self, name: str) -> str:
@@ -248,7 +277,8 @@ def app(alias: str = "default") -> App:
     backend = task_backends[alias]
     if not isinstance(backend, Backend):
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['BACKEND']: expected sched_client.django.Backend")
-    backend.app.jobs.update({path: backend.app.build_job(task) for (owner, path), task in _periodic.items() if owner == alias})
+    for task in [task for (owner, _), task in _declared.items() if owner == alias]:
+        backend.app.add_job(task)
     return backend.app
 
 
@@ -267,21 +297,23 @@ def _import_task(path: str) -> DjangoTask | None:
     return found if isinstance(found, base.Task) else None
 
 
-def _save(result: Result, value: Any) -> dict[str, Any]:
-    """Builds the job result that the cluster stores. If it is too large, drops the oldest errors until it fits."""
+def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
+    """Builds the job result that the cluster stores."""
     errors = [asdict(error) for error in result.errors]
-    started_at = _to_aware(result.started_at or timezone.now()).isoformat()
-    state = {"value": value, "errors": errors, "started_at": started_at, "attempts": result.attempts}
-    check_json(state)
-    while len(to_json(state)) > RESULT_BYTES_MAX:
-        if not errors:
-            raise ValueError(f"the return value has more than {RESULT_BYTES_MAX // 1024} KiB")
+    while len(to_json(errors)) > ERROR_BYTES_MAX:
         del errors[0]
+    started_at = _to_aware(result.started_at or timezone.now()).isoformat()
+    state = {"value": value, "errors": errors, "started_at": started_at, "attempts": result.attempts, **fields}
+    check_json(state)
+    check_size("result", state)
     return state
 
 
 def _restore(result: Result, state: Mapping[str, Any] | None) -> None:
-    if state:
+    if state and UNSTORED in state:
+        # The cluster has replaced the whole result, because a scheduled run has a lower limit than a call.
+        _update(result, _return_value=state)
+    elif state:
         errors = [base.TaskError(**error) for error in state["errors"]]
         _update(result, errors=errors, started_at=_parse_time(state["started_at"]), _return_value=state["value"])
 

@@ -2,10 +2,11 @@
 
 import inspect
 import json
-import math
 import re
 import sys
+import warnings
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -22,8 +23,8 @@ Duration = str | timedelta | float
 
 #: Maximum nesting of a value. Nodes reject a whole request that is nested 128 levels deep.
 DEPTH_MAX = 64
-#: Maximum size of a result that the nodes accept, in bytes.
-RESULT_BYTES_MAX = 16 * 1024
+#: Maximum size of a call's arguments, and of its result.
+VALUE_BYTES_MAX = 1024 * 1024
 #: A result that cannot be stored is replaced by the placeholder ``{"$unstored": REASON}``.
 UNSTORED = "$unstored"
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
@@ -79,10 +80,14 @@ def check_json(value: object, depth: int = 0) -> None:
             raise ValueError(f"is nested more than {DEPTH_MAX} levels deep")
         for item in value.values() if isinstance(value, dict) else value:
             check_json(item, depth + 1)
-    elif isinstance(value, int) and not -(2**63) <= value < 2**64:
-        raise ValueError("has an integer beyond 64 bits; use Decimal or str")
-    elif isinstance(value, float) and not math.isfinite(value):
+    elif isinstance(value, (int, float)) and not abs(value) <= sys.float_info.max:
         raise ValueError(f"{value} is not a JSON number")
+
+
+def check_size(name: str, value: object) -> None:
+    """Raises ``ValueError`` if the arguments or the result of a call are too large for the cluster."""
+    if value is not None and (size := len(to_json(value))) > VALUE_BYTES_MAX:
+        raise ValueError(f"{name}: has {size} bytes, at most 1 MiB; store large data elsewhere, and pass its address")
 
 
 def unstored_result(error: Exception) -> dict[str, str]:
@@ -135,6 +140,12 @@ class Codec:
         except ValueError as error:
             raise _name_error(name, error) from None
 
+    def describe(self) -> Any:
+        """Returns the type's JSON Schema, if it has one. Defaults and examples are left out, because they can differ between processes."""
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):
+            schema = to_json(self._adapter.json_schema())
+            return json.loads(schema, object_hook=lambda part: {key: part[key] for key in part.keys() - {"default", "examples"}})
+
 
 def _name_error(name: str, error: ValueError) -> ValueError:
     if not isinstance(error, ValidationError):
@@ -175,7 +186,9 @@ class Signature:
             extra = named.pop(self._keywords[0], {}) if self._keywords else {}
             if clashes := extra.keys() & self._codecs.keys():
                 raise ValueError(f"{min(clashes)}: a positional parameter has this name")
-            return {key: self._find_codec(key).encode(key, value) for key, value in (named | extra).items()}
+            encoded = {key: self._find_codec(key).encode(key, value) for key, value in (named | extra).items()}
+            check_size("args", encoded)
+            return encoded
         except (TypeError, ValueError) as error:
             raise WrongArguments(f"{self._name}: {error}") from None
 
@@ -200,6 +213,11 @@ class Signature:
             bound.arguments[self._keywords[0]] = values
         bound.apply_defaults()
         return partial(self._function, *bound.args, **bound.kwargs)
+
+    def describe(self) -> Any:
+        """Returns a JSON value that changes when the function accepts other arguments."""
+        codecs = self._codecs | ({"**": self._keywords[1]} if self._keywords else {})
+        return {key: [key in self._required, codec.describe()] for key, codec in codecs.items()}
 
     def _build_codec(self, key: str, hint: Any) -> Codec:
         try:

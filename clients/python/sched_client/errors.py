@@ -9,7 +9,7 @@ class SchedError(Exception):
 
 
 class WrongArguments(SchedError, TypeError):
-    """The arguments do not fit the job's signature. Nothing was enqueued."""
+    """The arguments do not fit the job's signature, or are too large. Nothing was enqueued."""
 
 
 class JobFailed(SchedError):

@@ -16,18 +16,8 @@ from datetime import datetime
 from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 from uuid import UUID
 
-from .client import Accepted, Record
-from .encoding import (
-    RESULT_BYTES_MAX,
-    Duration,
-    Signature,
-    format_delay,
-    format_duration,
-    require_stored,
-    to_json,
-    to_seconds,
-    unstored_result,
-)
+from .client import ENDED_STATES, Record
+from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_seconds, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
 
 P = ParamSpec("P")
@@ -68,8 +58,13 @@ class CallOptions(TypedDict, total=False):
 
     delay: Duration | None
     at: datetime | None
+    expires: Duration | datetime | None
     key: str | int | UUID
     if_exists: Literal["keep", "replace"]
+    max_wait: Duration
+    group_key: str | int | UUID
+    queue: str
+    tries: int
     priority: int
     """-100 to 100; higher starts first."""
     request_id: str
@@ -78,11 +73,10 @@ class CallOptions(TypedDict, total=False):
 class Backend(Protocol):
     """The subset of :class:`Client` methods that is used by jobs. Tests can provide their own implementation."""
 
-    def enqueue(self, document: Mapping[str, Any], /) -> Accepted: ...
-    def enqueue_many(self, documents: Iterable[Mapping[str, Any]], /) -> list[Accepted]: ...
-    def get_task(self, task: int, /) -> Record: ...
-    def wait(self, task: int, timeout: float | None, /) -> Record: ...
-    def dequeue(self, task: int, /, *, kill: bool) -> object: ...
+    def enqueue_calls(self, calls: Iterable[Mapping[str, Any]], /) -> list[str]: ...
+    def get_run(self, run: str, /) -> Record: ...
+    def wait(self, run: str, timeout: float | None, /) -> Record: ...
+    def cancel_run(self, run: str, /) -> None: ...
 
 
 class JobOwner(Protocol):
@@ -104,6 +98,8 @@ class Job(Generic[P, R, D]):
         self.app = app
         self.function = function
         self.name = options.get("name", function.__name__)
+        self.task_name = f"{app.name}.{self.name}"
+        """The job's name in the cluster."""
         self.queue = options.get("queue", app.name)
         self.is_async = inspect.iscoroutinefunction(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -111,17 +107,17 @@ class Job(Generic[P, R, D]):
         self._schedule = _pick(options, "cron", "tz", durations=["every"])
         if ("cron" in options and "every" in options) or self._schedule.keys() == {"tz"}:
             raise ValueError(f"{self.name}: expected either cron, with an optional tz, or every")
-        self._action = {"queue": self.queue, **_pick(options, durations=["progress_timeout"])}
+        self._action = {"queue": self.queue, "job": True, **_pick(options, durations=["progress_timeout"])}
         self._policy = _pick(options, "tries", "rate", "priority", durations=["retry_delay", "time_limit", "lease"])
-        if "rate" in options or "concurrency" in options:
-            self._policy["group"] = f"{app.name}.{self.name}" + (f":{options['concurrency']}" if "concurrency" in options else "")
+        if "concurrency" in options:
+            self._policy["group"] = f"{self.task_name}:{options['concurrency']}"
         self._policy.update(options.get("policy", {}))
-        self._call_options: CallOptions = {}
+        self._call_fields: dict[str, Any] = {}
         # Delay reading the signature until its first use, because a type hint can name a class that is defined later in the job's module.
         self._signature = functools.cache(lambda: Signature(self.name, function))
 
     def __repr__(self) -> str:
-        return f"<Job {self.app.name}.{self.name}>"
+        return f"<Job {self.task_name}>"
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> D:
         """Calls the function directly in this process, without enqueuing it."""
@@ -130,39 +126,20 @@ class Job(Generic[P, R, D]):
     def options(self, **options: Unpack[CallOptions]) -> Self:
         """Returns a copy of this job that applies these options to each call."""
         _check_names(options, CallOptions)
-        options = self._call_options | options
-        at = options.get("at")
-        if at is not None and options.get("delay") is not None:
-            raise ValueError("expected either delay or at")
-        if at is not None and not (isinstance(at, datetime) and at.tzinfo):
-            raise ValueError(f"at: {at!r}; expected a datetime with a time zone")
-        if not isinstance(options.get("key", ""), (str, int, UUID)):
-            raise TypeError(f"key: {options['key']!r}; expected a text, an integer or a UUID")
-        if "if_exists" in options and "key" not in options:
-            raise ValueError("if_exists needs a key")
+        fields = self._call_fields | {name: _encode_option(name, value) for name, value in options.items()}
         job = copy.copy(self)
-        job._call_options = options
+        job._call_fields = fields = {name: value for name, value in fields.items() if value is not None}
+        if "at" in fields and "delay" in fields:
+            raise ValueError("expected either delay or at")
+        if "if_exists" in fields and "key" not in fields:
+            raise ValueError("if_exists needs a key")
+        if "max_wait" in fields and fields.get("if_exists") != "replace":
+            raise ValueError('max_wait needs if_exists="replace"')
         return job
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
         """Validates and encodes the arguments, and returns the call without enqueuing it. Raises :class:`WrongArguments`."""
-        options = self._call_options
-        policy = self._policy | _pick(options, "priority")
-        document = {
-            "action": {**self._action, "payload": {"job": self.name, "args": self._signature().encode(args, kwargs)}},
-            "labels": {"job": self.name},
-            "policy": policy,
-            **_pick(options, "request_id"),
-        }
-        if (delay := options.get("delay")) is not None:
-            document["schedule"] = {"in": format_delay(delay)}
-        if (at := options.get("at")) is not None:
-            document.update(schedule={"at": at}, late_ok=True)
-        if "key" in options:
-            # A task's name may not contain a comma or end in `:NUMBER`, so the key is escaped and put in brackets.
-            document["name"] = f"{self.app.name}:{self.name}[{str(options['key']).replace('%', '%25').replace(',', '%2C')}]"
-            policy["if_exists"] = options.get("if_exists", "keep")
-        return Call(self, document)
+        return Call(self, {"job": self.task_name, "args": self._signature().encode(args, kwargs), **self._call_fields})
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Enqueues a call to this job, for a worker to run. Raises :class:`WrongArguments`, or another :class:`SchedError`."""
@@ -172,17 +149,19 @@ class Job(Generic[P, R, D]):
         """Async version of :meth:`enqueue`. If the coroutine is cancelled, the job may still be enqueued."""
         return await offload(self.prepare(*args, **kwargs).enqueue)
 
-    def handle(self, id: int) -> Handle[R]:
+    def handle(self, id: str) -> Handle[R]:
         """Returns the handle for an earlier call to this job. If ``id`` does not belong to such a call, the handle's methods raise
         :class:`NotFound`.
         """
         return Handle(id, self, self.app._backend, _needs_check=True)
 
-    def _periodic_document(self) -> dict[str, Any] | None:
-        if not self._schedule:
-            return None
-        call = cast("Job[[], R, D]", self).prepare()
-        return {**call.document, "name": f"{self.app.name}.{self.name}", "schedule": self._schedule}
+    def _describe(self) -> dict[str, Any]:
+        """Returns the task document that a worker publishes, and a description of the arguments that the job accepts."""
+        if self._schedule:
+            # A scheduled run has no arguments, so fail now if the function needs some.
+            self._bind(None)
+        task = {"name": self.task_name, "schedule": self._schedule or {"manual": True}, "action": self._action, "policy": self._policy}
+        return {"task": task, "parameters": self._signature().describe()}
 
     def _bind(self, arguments: object) -> Callable[[], Any]:
         return self._signature().bind({} if arguments is None else arguments)
@@ -190,8 +169,7 @@ class Job(Generic[P, R, D]):
     def _encode_result(self, value: object) -> Any:
         try:
             result = self._signature().result.encode("result", value)
-            if result is not None and (size := len(to_json(result))) > RESULT_BYTES_MAX:
-                raise ValueError(f"result: has {size} bytes, at most {RESULT_BYTES_MAX // 1024} KiB; return the address of large data")
+            check_size("result", result)
         except Exception as error:
             return unstored_result(error)
         return result
@@ -199,7 +177,7 @@ class Job(Generic[P, R, D]):
 
 @dataclass(frozen=True)
 class Call(Generic[R]):
-    """One call of a job. ``document`` is the task document that holds the call's arguments and options."""
+    """One call of a job. ``document`` holds the call's arguments and options, as they are sent to ``POST /v1/calls``."""
 
     job: Job[..., R, Any] = field(compare=False)
     document: Mapping[str, Any]
@@ -207,32 +185,33 @@ class Call(Generic[R]):
     @property
     def arguments(self) -> Mapping[str, Any]:
         """The arguments as the job will get them, by parameter name."""
-        return self.job._signature().decode(self.document["action"]["payload"]["args"])
+        return self.job._signature().decode(self.document["args"])
 
     def enqueue(self) -> Handle[R]:
         """Enqueues the call, for a worker to run."""
         backend = self.job.app._backend
-        return Handle(backend.enqueue(self.document).id, self.job, backend)
+        return Handle(backend.enqueue_calls([self.document])[0], self.job, backend)
 
 
 @dataclass(frozen=True)
 class Handle(Generic[R]):
-    """Refers to an enqueued job call. ``id`` is the id of the task that the cluster created for the call."""
+    """Refers to an enqueued job call. ``id`` is the id of its run, such as ``"42:7"``."""
 
-    id: int
+    id: str
     job: Job[..., R, Any] = field(compare=False)
     _backend: Backend = field(compare=False, repr=False)
     _needs_check: bool = field(default=False, compare=False, repr=False)
 
     def result(self, timeout: Duration | None = None) -> R:
         """Waits for the result. Raises :class:`JobFailed`, :class:`ResultNotStored`, or ``TimeoutError``; ``timeout=0`` checks once."""
-        self._check_job()
+        if self._needs_check:
+            self._read_run()
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.state == "FINISHED":
             return cast(R, self.job._signature().result.decode("result", require_stored(run.get("result"))))
         if run.state == "TERMINATED":
-            raise JobCancelled(f"{self.job.name} (task {self.id}) was cancelled")
-        error = JobFailed(f"{self.job.name} (task {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}")
+            raise JobCancelled(f"{self.job.name} (run {self.id}) was cancelled")
+        error = JobFailed(f"{self.job.name} (run {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}")
         if run.get("output_tail"):
             error.add_note(run.output_tail)
         raise error
@@ -250,30 +229,29 @@ class Handle(Generic[R]):
                     raise
             except TimeoutError:
                 if clock() >= until:
-                    raise TimeoutError(f"{self.job.name} (task {self.id}) has not ended within {timeout} s") from None
+                    raise TimeoutError(f"{self.job.name} (run {self.id}) has not ended within {timeout} s") from None
             await asyncio.sleep(min(pause, until - clock()))
             pause = min(1.5 * pause, RESULT_PAUSE_MAX)
 
     def cancel(self) -> None:
         """Cancels the call, and stops it if it is running. A call that has already ended keeps its result."""
-        self._check_job()
-        with suppress(WrongState):
-            self._backend.dequeue(self.id, kill=True)
+        # Check the state first, because cancelling a failed call would dismiss its failure.
+        if self._read_run().state not in ENDED_STATES:
+            with suppress(WrongState):
+                self._backend.cancel_run(self.id)
 
     async def acancel(self) -> None:
         """Async version of :meth:`cancel`."""
         await offload(self.cancel)
 
-    def _check_job(self) -> None:
-        """Raises ``NotFound`` if the task belongs to another job. Without this check, a user who supplies a task id could read or cancel
-        unrelated tasks.
+    def _read_run(self) -> Record:
+        """Raises ``NotFound`` if the run belongs to another job. Without this check, a user who supplies an id could read or cancel
+        unrelated runs.
         """
-        if not self._needs_check:
-            return
-        match self._backend.get_task(self.id):
-            case {"document": {"action": {"payload": {"job": self.job.name}}}}:
-                return
-        raise NotFound({"status": 404, "code": "not_found", "detail": f"task {self.id} is not a call of {self.job.name}"})
+        run = self._backend.get_run(self.id)
+        if run.get("name") != self.job.task_name:
+            raise NotFound({"status": 404, "code": "not_found", "detail": f"run {self.id} is not a call of {self.job.name}"})
+        return run
 
 
 async def offload(function: Callable[[], R]) -> R:
@@ -289,6 +267,18 @@ def _thread_pool(process: int) -> ThreadPoolExecutor:
 
 def _timeout_seconds(timeout: Duration | None) -> float | None:
     return timeout if timeout is None or isinstance(timeout, (int, float)) else to_seconds(timeout)
+
+
+def _encode_option(name: str, value: Any) -> Any:
+    if name in ("key", "group_key"):
+        if not isinstance(value, (str, int, UUID)):
+            raise TypeError(f"{name}: {value!r}; expected a text, an integer or a UUID")
+        return str(value)
+    if value is None or (name in ("at", "expires") and isinstance(value, datetime) and value.tzinfo):
+        return value
+    if name == "at" or (name == "expires" and isinstance(value, datetime)):
+        raise ValueError(f"{name}: {value!r}; expected a datetime with a time zone")
+    return format_delay(value) if name in ("delay", "expires", "max_wait") else value
 
 
 def _check_names(options: Mapping[str, object], known: type) -> None:

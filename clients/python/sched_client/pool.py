@@ -7,6 +7,7 @@ replaces the job's process, and reports the job's end only after that process's 
 from __future__ import annotations
 
 import asyncio
+import bisect
 import logging
 import math
 import os
@@ -22,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from . import supervisor
-from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL, MessageReader, encode_message, job_name
+from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL, MessageReader, encode_message
 from .errors import SchedError
 from .supervisor import DEADLINE, now
 
@@ -49,6 +50,8 @@ class Attempt:
 
     id: str
     start: dict[str, Any]
+    turn: int
+    """Waiting attempts start in the order of this number."""
     child: Child | None = None
     started_at: float = 0
     progressed_at: float = 0
@@ -127,13 +130,13 @@ class Child(asyncio.BufferedProtocol):
 
 
 class Pool:
-    """Starts attempts in order of arrival, and enforces their limits. Calls ``on_end`` whenever an attempt has ended and its report is
-    ready.
-    """
+    """Starts attempts, and enforces their limits. Calls ``on_news`` whenever an attempt's report is ready, or ``jobs`` has changed."""
 
-    def __init__(self, target: str, worker: str, processes: int, slots: int, on_end: Callable[[], None]) -> None:
+    def __init__(self, target: str, worker: str, processes: int, slots: int, on_news: Callable[[], None]) -> None:
         self.app: asyncio.Future[dict[str, Any]] = asyncio.Future()
         """The application's description, once all processes have imported it."""
+        self.jobs: dict[str, Any] = {}
+        """Descriptions of the jobs by name. The dictionary is replaced when a further job is found."""
         self.held: dict[str, Attempt] = {}
         self.contact_at = now()
         """When the last successful poll was sent."""
@@ -143,7 +146,7 @@ class Pool:
         self._target = target
         self._processes = processes
         self._slots = slots
-        self._on_end = on_end
+        self._on_news = on_news
         self._children: list[Child] = []
         self._waiting = deque[Attempt]()
         self._running = 0
@@ -162,10 +165,20 @@ class Pool:
         return not (self._running or self._waiting)
 
     def add(self, start: dict[str, Any]) -> None:
+        """Adds an attempt to those that wait. Jobs take turns, so that many prefetched calls of one job do not hold up another job."""
         if start["attempt"] not in self.held:
-            start["is_async"] = job_name(start.get("payload")) in self.app.result()["async_jobs"]
-            attempt = self.held[start["attempt"]] = Attempt(start["attempt"], start)
-            self._waiting.append(attempt)
+            job = start["job"] = start.get("name", "").partition(".")[2]
+            start["is_async"] = job in self.app.result()["async_jobs"]
+            current = self._waiting[0].turn if self._waiting else 0
+            turn = 1 + next((one.turn for one in reversed(self._waiting) if one.start["job"] == job), current)
+            attempt = self.held[start["attempt"]] = Attempt(start["attempt"], start, turn)
+            bisect.insort(self._waiting, attempt, key=lambda one: one.turn)
+
+    def find_job(self, name: str) -> None:
+        """Asks the processes to import a job that the application did not have at its start."""
+        for child in self._children:
+            if child.is_ready and self.app.result()["imports_jobs"]:
+                child.channel.write(encode_message("find", "", name))
 
     def start_waiting(self) -> None:
         """Starts waiting attempts while slots are free. Only ``async`` jobs can share a process, and they do so only if no
@@ -207,7 +220,7 @@ class Pool:
         attempt.child.channel.write(encode_message("stop", attempt.id, None))
 
     def refuse_beyond(self, prefetch: int) -> None:
-        """Hands the newest waiting attempts back to the cluster, so that they do not wait behind slow jobs. Keeps enough attempts to fill
+        """Hands the last waiting attempts back to the cluster, so that they do not wait behind slow jobs. Keeps enough attempts to fill
         the free slots, plus ``prefetch`` more.
         """
         for attempt in list(self._waiting)[max(0, self.slots - self._running) + prefetch :]:
@@ -292,7 +305,11 @@ class Pool:
             self._vacant_since.pop(child.place, None)
             if not self.app.done() and sum(one.is_ready for one in self._children) == self._processes:
                 self.app.set_result(value[1])
+                self.jobs = value[1]["jobs"]
             self.start_waiting()
+        elif kind == "found" and value.keys() - self.jobs.keys():
+            self.jobs = self.jobs | value
+            self._on_news()
         elif kind in ("exited", "killed"):
             child.is_ready, child.is_killed, child.exit_code = False, kind == "killed", value
         elif attempt and kind == "output":
@@ -315,7 +332,7 @@ class Pool:
         if attempt.verdict and (attempt.verdict["outcome"], report["outcome"]) != ("stopped", "finished"):
             report = attempt.verdict
         if damage:
-            log.warning("replacing a process after %s: %s", job_name(attempt.start.get("payload")), damage)
+            log.warning("replacing a process after %s: %s", attempt.start["job"], damage)
         is_alone = len(child.attempts) == 1
         if (attempt.verdict and (damage or is_alone)) or (damage and is_alone and report["outcome"] == "failed"):
             # Delay the report until the process has exited, so that leftovers from this attempt cannot run at the same time as the next
@@ -354,7 +371,6 @@ class Pool:
             ended_at = time.time()
             attempt.report.update(started_at_ms=int(1000 * (ended_at - now() + attempt.started_at)), ended_at_ms=int(1000 * ended_at))
             if report["outcome"] != "finished":
-                level = logging.WARNING if report["outcome"] == "failed" else logging.INFO
-                name = job_name(attempt.start.get("payload"))
-                log.log(level, "%s (run %s) %s: %s", name, attempt.start["run"], report["outcome"], report["reason"])
-        self._on_end()
+                level = logging.WARNING if report["outcome"] in ("failed", "unfit") else logging.INFO
+                log.log(level, "%s (run %s) %s: %s", attempt.start["job"], attempt.start["run"], report["outcome"], report["reason"])
+        self._on_news()

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
 
-from .client import Accepted, Client, Record
+from .client import Client, Record
 from .context import CURRENT, local_context
 from .errors import SchedError
 from .job import Call, JobOwner
@@ -37,40 +37,40 @@ class Queue:
         """All calls so far, also those that have run."""
         self._app = app
         self._inline = inline
-        self._runs: dict[int, Record] = {}
+        self._runs: dict[str, Record] = {}
 
     def run(self, *, try_number: int = 1) -> None:
         """Runs the waiting calls in their order, and those that they enqueue. Raises what a job raises."""
-        for id, call in enumerate(self.calls, 1):
-            if id not in self._runs:
-                run = self._runs[id] = Record(state="FAILED", reason="it has not returned")
+        for number, call in enumerate(self.calls, 1):
+            if (run := self._runs[id := f"1:{number}"]).state == "PENDING":
+                run.update(state="FAILED", reason="it has not returned")
                 run.update(result=contextvars.copy_context().run(_execute, id, call, try_number), state="FINISHED")
 
-    def enqueue(self, document: Mapping[str, Any]) -> Accepted:
-        self.calls.append(Call(self._app.jobs[document["labels"]["job"]], document))
-        accepted = Accepted(len(self.calls), document.get("name"), "QUEUED", None)
+    def enqueue_calls(self, calls: Iterable[Mapping[str, Any]]) -> list[str]:
+        ids = []
+        for call in calls:
+            self.calls.append(Call(self._app.jobs[call["job"].partition(".")[2]], call))
+            ids.append(f"1:{len(self._runs) + 1}")
+            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING")
         if self._inline:
             self.run()
-        return accepted
+        return ids
 
-    def enqueue_many(self, documents: Iterable[Mapping[str, Any]]) -> list[Accepted]:
-        return [self.enqueue(document) for document in documents]
+    def get_run(self, run: str) -> Record:
+        return self._runs.get(run, Record())
 
-    def get_task(self, task: int) -> Record:
-        return Record(document=self.calls[task - 1].document if 1 <= task <= len(self.calls) else None)
+    def wait(self, run: str, timeout: float | None) -> Record:
+        if self._runs[run].state == "PENDING":
+            raise TimeoutError(f"call {run} has not run; call run() of the captured queue first")
+        return self._runs[run]
 
-    def wait(self, task: int, timeout: float | None) -> Record:
-        if task not in self._runs:
-            raise TimeoutError(f"call {task} has not run; call run() of the captured queue first")
-        return self._runs[task]
-
-    def dequeue(self, task: int, *, kill: bool) -> None:
-        self._runs.setdefault(task, Record(state="TERMINATED"))
+    def cancel_run(self, run: str) -> None:
+        self._runs[run].update(state="TERMINATED")
 
 
-def _execute(id: int, call: Call[Any], try_number: int) -> Any:
-    CURRENT.set(local_context(f"{id}:1", try_number))
-    value = call.job._bind(call.document["action"]["payload"]["args"])()
+def _execute(id: str, call: Call[Any], try_number: int) -> Any:
+    CURRENT.set(local_context(id, try_number))
+    value = call.job._bind(call.document["args"])()
     if inspect.iscoroutine(value):
         # The test's thread may already run an event loop.
         with ThreadPoolExecutor(1) as thread:

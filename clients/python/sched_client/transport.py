@@ -149,6 +149,9 @@ class Transport:
                     failures[address] = error
                     is_unknown |= error.code == "outcome_unknown"
                     if isinstance(error, Overloaded):
+                        # A limit that lasts, such as a full quota, must not make each caller wait for its deadline.
+                        if error.retry_after >= deadline / 2 and not is_unknown:
+                            raise
                         pause = max(pause, error.retry_after)
                         break
                 except (Unreachable, Untrusted) as error:

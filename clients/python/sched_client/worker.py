@@ -1,5 +1,5 @@
-"""Runs a worker's session with the cluster. It calls ``POST /v1/poll`` in a loop (see docs/reference/http-workers.md), registers the
-periodic jobs, and handles the shutdown.
+"""Runs a worker's session with the cluster. It calls ``POST /v1/poll`` in a loop (see docs/reference/http-workers.md), publishes the
+application's jobs, and handles the shutdown.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from typing import Any
 from pydantic_core import to_json
 
 from .client import Client
-from .errors import Denied, Invalid, Refused, SchedError, Untrusted
+from .errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
 from .pool import CONTACT_AGE_MAX, KILL_DELAY, Pool, log
 from .supervisor import now
 from .transport import PAUSE_MIN
@@ -39,17 +39,16 @@ LINGER = 0.002
 #: By default, the worker prefetches as many jobs as it completed in the last `PREFETCH_WINDOW` seconds. That number is rounded down to a
 #: value in `PREFETCH_STEPS`, because the cluster must commit each change to the prefetch count.
 PREFETCH_WINDOW, PREFETCH_STEPS = 0.25, (0, 16, 64, 256)
-#: Maximum size of results and output in one request. It is well below the nodes' limit of 4 MiB, and small enough to arrive in time over a
-#: slow link.
-REPORT_BYTES_MAX = 1024 * 1024
+#: A request takes no further results or output once it has this many bytes of them. The last result can add 1 MiB, so the request stays
+#: well below the nodes' limit of 4 MiB.
+REPORT_BYTES_MAX = 512 * 1024
 #: Timeout for delivering the last results at a shutdown. It equals the default lease, after which the runs go to other workers.
 DELIVERY_TIMEOUT = 10.0
 #: How long the worker must be without contact before it logs a warning, and the interval between further warnings. A leader election is too
 #: short to cause a warning.
 WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
-#: How often the worker sends its periodic jobs to the cluster. The worker uses the interval
-#: ``PERIODIC_RETRY`` until the cluster has applied the jobs, and ``PERIODIC_INTERVAL`` after that.
-PERIODIC_INTERVAL, PERIODIC_RETRY = 60.0, 2.0
+#: How often the worker publishes its jobs. It uses the shorter interval after an error, and while other workers hold up a change.
+PUBLISH_INTERVAL, PUBLISH_RETRY = 10.0, 2.0
 
 
 @dataclass(frozen=True)
@@ -70,17 +69,19 @@ class Worker:
     """A worker's main loop. It runs on one event loop, and only its requests use other threads."""
 
     _client: Client
-    _identity: dict[str, Any]
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._pool = Pool(settings.target, settings.name, settings.processes, settings.slots, self._on_end)
+        self._pool = Pool(settings.target, settings.name, settings.processes, settings.slots, self._on_news)
+        self._identity: dict[str, Any] = {"worker": settings.name, "instance": os.urandom(16).hex()}
+        # The jobs whose version the cluster has seen in the labels of a poll. Only these may be published.
+        self._announced: dict[str, Any] | None = None
+        self._must_publish = asyncio.Event()
         self._seq = 0
         self._prefetch = settings.prefetch or 0
         self._send_output: list[str] = []
         self._news: asyncio.Future[None] = asyncio.Future()
         self._idle = asyncio.Event()
-        self._connected = asyncio.Event()
         self._stop_at = math.inf
         self._warn_at = 0.0
         self._has_failed = False
@@ -92,7 +93,7 @@ class Worker:
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
         async with asyncio.TaskGroup() as group:
             children = [group.create_task(self._drain_on_error(self._pool.keep_child(n))) for n in range(self._settings.processes)]
-            helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._apply_periodic_jobs()))]
+            helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._publish_jobs()))]
             if self._settings.prefetch is None:
                 helpers.append(group.create_task(self._adapt_prefetch()))
             await self._drain_on_error(self._serve())
@@ -115,16 +116,14 @@ class Worker:
         await _first_of(self._pool.app, self._news)
         if self._is_draining:
             return
-        app, settings = self._pool.app.result(), self._settings
-        self._client = Client(**app["client"])
-        version = hashlib.sha256(json.dumps(app["periodic"], sort_keys=True).encode()).hexdigest()[:16]
-        self._identity = {
-            "worker": settings.name,
-            "instance": os.urandom(16).hex(),
-            "queues": settings.queues or app["queues"],
-            "labels": {**settings.labels, "app": app["name"], "app-version": version},
-        }
+        self._client = Client(**self._pool.app.result()["client"])
         await self._poll_until_left()
+
+    def _update_identity(self) -> None:
+        app, jobs = self._pool.app.result(), self._pool.jobs
+        labels = {"app": app["name"], "app-namespace": self._client.namespace, "app-version": _version_of(jobs)}
+        queues = sorted({*app["queues"], *(job["task"]["action"]["queue"] for job in jobs.values())})
+        self._identity.update(queues=self._settings.queues or queues, labels=self._settings.labels | labels)
 
     async def _poll_until_left(self) -> None:
         transport, failures = self._client._transport, 0
@@ -140,7 +139,7 @@ class Worker:
                 refusers.clear()
             except SchedError as error:
                 failures += 1
-                if isinstance(error, Untrusted) and not self._connected.is_set():
+                if isinstance(error, Untrusted) and self._announced is None:
                     strangers.add(address)
                 if _is_lasting(error):
                     # Try the other nodes before giving up, because the node at `address` may lag behind and not know the worker's token
@@ -160,8 +159,10 @@ class Worker:
 
     async def _poll(self, address: str, is_leaving: bool, failures: int) -> None:
         """Sends one poll, and applies its response. A waiting poll is abandoned if an attempt ends or a shutdown begins."""
+        if (jobs := self._pool.jobs) is not self._announced:
+            self._update_identity()
         request = self._build_request(is_leaving)
-        is_urgent = failures > 0 or not self._connected.is_set()
+        is_urgent = failures > 0 or jobs is not self._announced or now() - self._pool.contact_at > CONTACT_AGE_MAX
         # Use a longer timeout after three failures, because the cluster may just be slow, and abandoned requests add to its load.
         timeout = CONTACT_AGE_MAX if failures >= 3 else POLL_TIMEOUT_BUSY if self._pool.held else POLL_TIMEOUT_IDLE
         path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
@@ -176,9 +177,12 @@ class Worker:
         changes = await answer
         if is_leaving or now() - sent_at > CONTACT_AGE_MAX:
             return
-        if self._warn_at or not self._connected.is_set():
+        if self._warn_at or self._announced is None:
             log.info("worker %s is connected to %s, and serves %s", self._settings.name, address, ", ".join(request["queues"]))
-        self._connected.set()
+        # Publish after a gap in contact too, because the cluster forgets a version that has no workers.
+        if is_urgent:
+            self._announced = jobs
+            self._must_publish.set()
         self._pool.contact_at, self._warn_at = sent_at, 0
         self._apply_answer(changes)
         if changes["start"] and not self._pool.is_idle:
@@ -211,6 +215,10 @@ class Worker:
             # as refused.
             pool.add({"attempt": id})
             pool.stop(pool.held[id], "the cluster has asked for its end")
+        for id in answer["recall"]:
+            pool.add({"attempt": id})
+            if pool.held[id].child is None:
+                pool.stop(pool.held[id], "it was prefetched, and its job was paused or changed")
         for id in answer["recorded"]:
             if id in pool.held and pool.held[id].report:
                 del pool.held[id]
@@ -218,27 +226,30 @@ class Worker:
         self._stop_for_shutdown()
         pool.start_waiting()
 
-    async def _apply_periodic_jobs(self) -> None:
-        await self._connected.wait()
-        app, previous = self._pool.app.result(), None
-        path = f"/v1/apps/{app['name']}/tasks?version={self._identity['labels']['app-version']}&{self._client._scope}"
+    async def _publish_jobs(self) -> None:
+        await self._must_publish.wait()
+        previous = None
         while not self._is_draining:
+            self._must_publish.clear()
+            jobs, pause = self._announced or {}, PUBLISH_RETRY
+            tasks = [job["task"] for job in jobs.values()]
+            path = f"/v1/apps/{self._identity['labels']['app']}/tasks?version={_version_of(jobs)}&{self._client._scope}"
             try:
-                answer = await _in_thread(partial(self._client.request, "PUT", path, app["periodic"]))
+                answer = await _in_thread(partial(self._client.request, "PUT", path, tasks))
                 if answer != previous and any(answer.values()):
-                    log.info("periodic jobs: %s", {key: names for key, names in answer.items() if names})
-                previous, pause = answer, PERIODIC_RETRY if answer["waiting_for"] else PERIODIC_INTERVAL
+                    log.info("jobs: %s", {key: names for key, names in answer.items() if names})
+                previous, pause = answer, PUBLISH_RETRY if answer["waiting_for"] else PUBLISH_INTERVAL
+                for name in answer["unknown"]:
+                    self._pool.find_job(name.partition(".")[2])
             except SchedError as error:
-                # Ignore a permission error if the application has no periodic jobs to register. Such an application then needs only a token
-                # with the role `worker`.
-                if isinstance(error, Denied) and not app["periodic"]:
-                    return
-                if isinstance(error, (Denied, Invalid)) and previous is None:
-                    detail = re.sub(r"^\[(\d+)\]\.", lambda index: f"{app['periodic'][int(index[1])]['name']}: ", str(error))
-                    raise SchedError(f"the cluster refuses the periodic jobs: {detail}") from None
-                log.warning("periodic jobs are not applied: %s", error)
-                pause = PERIODIC_INTERVAL if _is_lasting(error) else PERIODIC_RETRY
-            await asyncio.sleep(pause)
+                index = re.match(r"\[(\d+)\]\.", detail := str(error))
+                detail = f"{tasks[int(index[1])]['name']}: {detail[index.end() :]}" if index else detail
+                if isinstance(error, (Denied, Invalid, NameTaken)) and previous is None:
+                    hint = "; a worker needs a token with the role app" if isinstance(error, Denied) else ""
+                    raise SchedError(f"the cluster refuses the jobs: {detail}{hint}") from None
+                log.warning("the jobs are not published: %s", detail)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._must_publish.wait(), pause)
 
     async def _tick(self) -> None:
         while True:
@@ -284,7 +295,7 @@ class Worker:
                 if attempt.child is None or now() >= self._stop_at:
                     self._pool.stop(attempt, "the worker is stopping")
 
-    def _on_end(self) -> None:
+    def _on_news(self) -> None:
         self._interrupt_poll()
         if self._pool.is_idle:
             self._idle.set()
@@ -297,6 +308,10 @@ class Worker:
         if now() >= max(self._warn_at, self._pool.contact_at + WARNING_DELAY):
             self._warn_at = now() + WARNING_INTERVAL
             log.warning("no contact with the cluster, still trying: %s: %s", address, error)
+
+
+def _version_of(jobs: dict[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(jobs, sort_keys=True).encode()).hexdigest()[:16]
 
 
 def _is_lasting(error: SchedError) -> bool:

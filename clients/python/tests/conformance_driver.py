@@ -28,7 +28,11 @@ ERRORS = {
 }
 
 app = App(SETTINGS["app"])
-handles: dict[int, Handle[Any]] = {}
+handles: dict[str, Handle[Any]] = {}
+
+
+def job(**options: Any) -> Any:
+    return lambda function: app.job(**options | SETTINGS.get("options", {}).get(function.__name__, {}))(function)
 
 
 def record(event: str, tag: str) -> None:
@@ -36,28 +40,38 @@ def record(event: str, tag: str) -> None:
         file.write(f"{event} {tag}\n")
 
 
-@app.job()
+@job()
 def echo(value: Any) -> Any:
     return value
 
 
-@app.job()
+@job()
 async def add(a: int, b: int) -> int:
     return a + b
 
 
-@app.job()
+@job(tries=2, retry_delay="200ms")
+def greet(who: str if SETTINGS.get("is_newer") else int) -> Any:
+    return who
+
+
+@job()
+def repeat(text: str, times: int) -> str:
+    return text * times
+
+
+@job()
 def mark(tag: str) -> str:
     record("start", tag)
     return tag
 
 
-@app.job(rate="2/s")
+@job(rate="2/s")
 def limited(tag: str) -> str:
     return mark(tag)
 
 
-@app.job()
+@job()
 def hold(tag: str) -> str:
     print("holding", tag)
     current().progress(50, "half way")
@@ -71,7 +85,7 @@ def hold(tag: str) -> str:
     return tag
 
 
-@app.job()
+@job()
 def block(tag: str, seconds: float) -> str:
     record("start", tag)
     # One call that holds the interpreter lock, and that no signal interrupts.
@@ -80,7 +94,7 @@ def block(tag: str, seconds: float) -> str:
     return tag
 
 
-@app.job(tries=3, retry_delay="200ms")
+@job(tries=3, retry_delay="200ms")
 def flaky(tag: str, failures: int) -> int:
     record("start", tag)
     if (number := current().try_number) <= failures:
@@ -88,24 +102,24 @@ def flaky(tag: str, failures: int) -> int:
     return number
 
 
-@app.job(tries=3)
+@job(tries=3)
 def give_up() -> None:
     raise GiveUp("no such customer")
 
 
-@app.job(tries=1)
+@job(tries=1)
 def snooze(delay: str | int = "300ms") -> list[int]:
     if current().attempt_number == 1:
         raise Snooze(delay)
     return [current().attempt_number, current().try_number]
 
 
-@app.job(tries=3)
+@job(tries=3)
 def unencodable() -> Any:
     return print
 
 
-@app.job()
+@job()
 def span(tag: str) -> str:
     record("enter", tag)
     time.sleep(0.5)
@@ -113,7 +127,7 @@ def span(tag: str) -> str:
     return tag
 
 
-@app.job()
+@job()
 def misbehave(kind: str) -> Any:
     record("start", str(os.getpid()))
     return neighbours.misbehave(kind, str(FOLDER / "pids"))
@@ -124,7 +138,7 @@ for name, schedule in SETTINGS.get("periodic", {}).items():
     app.job(name=name, **schedule)(lambda: None)
 
 
-def remember(handle: Handle[Any]) -> int:
+def remember(handle: Handle[Any]) -> str:
     handles[handle.id] = handle
     return handle.id
 

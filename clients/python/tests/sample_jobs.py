@@ -54,6 +54,11 @@ def chatter() -> None:
     raise KeyError("missing")
 
 
+@app.job()
+def negate(number: int) -> int:
+    return -number
+
+
 def misbehave(how: str) -> Any:
     match how:
         case "crash":
@@ -101,13 +106,13 @@ def stall() -> None:
 
 
 @app.job()
-def use_processes(method: str) -> list[int]:
+def use_processes(method: str) -> list[str]:
     app.client.get_status()
     with multiprocessing.get_context(method).Pool(2) as pool:
         return pool.map(enqueue_later, range(4)) + [enqueue_later(4)]
 
 
-def enqueue_later(number: int) -> int:
+def enqueue_later(number: int) -> str:
     print("enqueues", number)
     return plain_pid.options(delay="1d").enqueue().id
 

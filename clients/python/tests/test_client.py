@@ -126,14 +126,16 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
     assert not nobody.value.outcome_unknown and "127.0.0.1:1" in str(nobody.value)
 
 
-def test_options_of_a_job_reach_its_task_in_the_namespace_of_the_client(cluster: Cluster) -> None:
+def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(cluster: Cluster) -> None:
     client = Client(cluster.endpoints, namespace="team")
     job = App("options", client).job(name="f", queue="slow", concurrency=2, time_limit=timedelta(minutes=2), priority=1)(lambda: None)
-    once = job.options(request_id="once", priority=5, delay=3600)
+    once = job.options(request_id="once", priority=5, delay=3600, group_key=7, expires=AT.replace(year=2037))
     assert once.enqueue() == once.enqueue() != job.enqueue()
-    task = client.get_task(once.enqueue().id)
-    assert (task.namespace, task.state, task.document["action"]["queue"]) == ("team", "QUEUED", "slow")
-    assert task.document["policy"] == {"group": "options.f:2", "time_limit": "2m", "priority": 5}
+    run, task = client.get_run(once.enqueue().id), client.get_task(job.task_name)
+    assert (task.namespace, run.task, run.state, run.priority) == ("team", task.id, "PENDING", 5)
+    assert run.call["group_key"] == "7" and run.call["expires"].startswith("2037-03-01T09")
+    assert job.prepare().document == {"job": "options.f", "args": {}}
+    assert job._describe()["task"]["policy"] == {"group": "options.f:2", "time_limit": "120000ms", "priority": 1}
 
 
 def test_more_tasks_than_fit_into_a_request_are_enqueued_in_order(client: Client) -> None:
@@ -147,16 +149,20 @@ def test_a_handle_neither_reads_nor_cancels_a_call_of_another_job(client: Client
     for call in (lambda: public.handle(id).result(0), public.handle(id).cancel):
         with pytest.raises(errors.NotFound, match="not a call of public"):
             call()
-    assert client.get_task(id).state == "QUEUED"
+    namesake = App("other", client).job(name="private")(lambda: None)
+    for handle in (namesake.handle(id), private.handle(f"{id}?"), private.handle("../status")):
+        with pytest.raises(errors.NotFound):
+            handle.cancel()
+    assert client.get_run(id).state == "PENDING"
     private.handle(id).cancel()
-    assert client.get_task(id).state == "TERMINATED"
+    assert client.get_run(id).state == "TERMINATED"
 
 
 def test_the_environment_selects_the_namespace(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     job = App("spaces").job(name="f")(lambda: None)
     for namespace in ("staging", "production"):
         monkeypatch.setenv("SCHED_NAMESPACE", namespace)
-        assert client.get_task(job.enqueue().id).namespace == namespace
+        assert client.get_task(client.get_run(job.enqueue().id).task).namespace == namespace
 
 
 @pytest.mark.parametrize("timeout", ["10ms", timedelta(milliseconds=10), 0.01])

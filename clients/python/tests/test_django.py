@@ -26,7 +26,7 @@ SETTINGS = "DJANGO_SETTINGS_MODULE", "django_site.settings"
 with pytest.MonkeyPatch.context() as during_import:
     during_import.setenv(*SETTINGS)
     django.setup()
-    from django_site import tasks
+    from django_site import elsewhere, tasks
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -59,16 +59,29 @@ def test_arguments_and_return_values_are_normalized() -> None:
     assert result.return_value == [result.args, result.kwargs] == [[[1, 2], [0, 1]], {"using": "text"}]
 
 
-def test_arguments_that_are_not_json_store_nothing(client: Client) -> None:
-    def next_id() -> int:
-        return client.enqueue({"action": {"sample": "ok"}}).id
-
-    eventually("the periodic task has its id", lambda: client.get_task("site.django_site.tasks.nightly"))
-    before = next_id()
+def test_arguments_that_are_not_json_store_nothing() -> None:
+    job, number = tasks.echo.enqueue().id.split(":")
     for value in (datetime.now(UTC), uuid4(), Decimal(1), {1}, gettext_lazy("text")):
         with pytest.raises(TypeError):
             tasks.echo.enqueue(value)
-    assert next_id() == before + 1
+    assert tasks.echo.enqueue().id == f"{job}:{int(number) + 1}"
+
+
+def test_a_finished_task_shows_long_arguments_in_their_order() -> None:
+    result = tasks.echo.get_result(ended(tasks.echo.enqueue(z="x" * 20_000, a=3**200)).id)
+    assert list(result.kwargs.items()) == list(result.return_value[1].items()) == [("z", "x" * 20_000), ("a", 3**200)]
+
+
+def test_arguments_that_fit_no_worker_fail_the_task() -> None:
+    assert "wrong arguments" in ended(tasks.double.enqueue(1, lang="de")).errors[-1].traceback
+
+
+def test_a_task_outside_of_the_tasks_modules_is_found() -> None:
+    with testing.node() as client:
+        client.enqueue_calls([{"job": "site.nowhere.f"}])
+        result = elsewhere.hidden.enqueue()
+        with testing.worker("sched_client.django:app"):
+            assert (ended(result).return_value, ended(tasks.double.enqueue(1)).return_value) == ("found", 2)
 
 
 def test_coroutines_enqueue_run_and_fetch() -> None:
@@ -138,7 +151,6 @@ def test_higher_priorities_start_first_and_a_deferred_task_does_not_overtake(tmp
     eventually("its start", lambda: blocker.refresh() or blocker.status == "RUNNING")
     low, older = tasks.echo.using(priority=-100).enqueue(), tasks.echo.enqueue()
     deferred, high = tasks.echo.using(run_after=datetime.now(UTC)).enqueue(), tasks.echo.using(priority=100.0).enqueue()
-    eventually("it is due", lambda: Client().request("GET", f"/v1/runs/{deferred.id}"))
     (tmp_path / "go").touch()
     starts = [ended(result).started_at for result in (high, older, deferred, low)]
     assert starts == sorted(starts)
@@ -148,7 +160,7 @@ def test_a_deferred_task_keeps_the_options_of_its_call_and_fails_if_cancelled(cl
     call = tasks.echo.using(priority=7, queue_name="mail", run_after=datetime.now(UTC) + timedelta(days=1))
     result = tasks.echo.get_result(call.enqueue().id)
     assert (result.task, result.status) == (call, "READY")
-    client.dequeue(result.id.partition(":")[0])
+    client.cancel_run(result.id)
     assert ended(result).status == "FAILED" and result.errors[0].exception_class is JobCancelled
 
 
@@ -176,9 +188,9 @@ def test_wrong_options_are_refused() -> None:
 
 def test_unknown_malformed_and_foreign_ids_do_not_exist(client: Client) -> None:
     known = tasks.echo.enqueue().id
-    jobs = (None, "add", "os.system", "nowhere.f", "unittest.__main__.main")
-    foreign = [client.enqueue({"action": {"queue": "other", "payload": {"job": job, "args": {}}}}).id for job in jobs]
-    for id in ("", "x", "../status", "9" * 30 + ":1", "999999:1", known + "0", None, *(f"{id}:1" for id in foreign)):
+    jobs = ("other.django_site.tasks.echo", "site.add", "site.os.system", "site.nowhere.f", "site.unittest.__main__.main")
+    foreign = [*client.enqueue_calls({"job": job} for job in jobs), f"{client.enqueue({'action': {'queue': 'other'}}).id}:1"]
+    for id in ("", "x", "../status", "9" * 30 + ":1", "999999:1", known + "0", None, *foreign):
         with pytest.raises(TaskResultDoesNotExist):
             default_task_backend.get_result(id)
     with pytest.raises(TaskResultMismatch):

@@ -11,7 +11,7 @@ from uuid import UUID
 
 import pytest
 from fake_node import token
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, SecretStr, create_model
 
 from sched_client import App, Client, Job, JobCancelled, JobFailed, WrongArguments, current, errors, testing
 
@@ -66,7 +66,7 @@ def identity(hint: Any) -> Job[..., Any, Any]:
         (dict[int, set[UUID]], {1: {UUID(int=7)}}),
         (tuple[bytes, timedelta, HTTPStatus], (b"\xff\x00", timedelta(days=-400, microseconds=1), HTTPStatus.OK)),
         (Line | None, None),
-        (int, 2**64 - 1),
+        (int, 3**200),
     ],
 )
 def test_arguments_and_results_keep_their_types(hint: Any, value: Any) -> None:
@@ -81,7 +81,7 @@ def test_arguments_and_results_keep_their_types(hint: Any, value: Any) -> None:
         (int, "1", "value: Input should be a valid integer"),
         (Annotated[int, Field(gt=0)], 0, "value: Input should be greater than 0"),
         (list[Line], [Line("free")], "value.0.price: "),
-        (int, 2**64, "value: has an integer beyond 64 bits"),
+        pytest.param(str, "x" * 2**20, "args: has 1048588 bytes, at most 1 MiB", id="large"),
         (float, float("inf"), "value: inf is not a JSON number"),
         (list[SecretStr], [SecretStr("x")], "value: Pydantic writes a secret as asterisks"),
         (Line | Refund, Refund(Decimal(1)), "value: a Refund would arrive as a Line"),
@@ -104,7 +104,7 @@ def test_hints_hold_for_every_kind_of_parameter() -> None:
     with testing.capture(app, inline=True):
         for args, kwargs in (([line], {}), ([line, 3, UUID(int=1)], {"self": True, "due": NOON, "dates": NOON})):
             assert every_kind.enqueue(*args, **kwargs).result() == every_kind(*args, **kwargs)
-    assert every_kind.prepare(line).document["action"]["payload"] == {"job": "every_kind", "args": {"first": {"price": "1"}}}
+    assert every_kind.prepare(line).document == {"job": "shop.every_kind", "args": {"first": {"price": "1"}}}
 
 
 def test_mistakes_in_options_are_refused() -> None:
@@ -118,12 +118,20 @@ def test_mistakes_in_options_are_refused() -> None:
         (lambda: divide.options(delay=1).options(at=NOON), "either delay or at"),
         (lambda: divide.options(at=datetime(2027, 1, 1)), "time zone"),
         (lambda: divide.options(if_exists="keep"), "needs a key"),
+        (lambda: divide.options(key=1, max_wait=1), "max_wait needs"),
+        (lambda: divide.options(expires=datetime(2027, 1, 1)), "time zone"),
         (lambda: divide.options(key=None), "key: None"),
         (lambda: app.job(time_limit=None)(print), "None is not a duration"),
         (lambda: app.job(print), "with parentheses"),
     ):
         with pytest.raises((TypeError, ValueError), match=message):
             mistake()
+
+
+def test_the_version_follows_the_fields_of_a_model_but_not_their_defaults() -> None:
+    fields = [(int, 1), (int, 2), (int, ...), (str, "1")]
+    first, same, *others = (identity(create_model("Model", field=field))._describe() for field in fields)
+    assert first == same and first not in others
 
 
 def test_a_delay_or_time_of_none_means_now() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import sample_jobs as jobs
-from clusters import SOON, eventually
+from clusters import SOON, Cluster, eventually
 from drivers import is_alive
 
 from sched_client import Client, Handle, JobFailed, errors, testing
@@ -49,8 +49,11 @@ class TestOneJobInEachProcess:
     def test_an_async_job_behind_a_plain_decorator_uses_the_same_loop(self) -> None:
         assert list(jobs.loop_id.enqueue().result(SOON)) == jobs.wrapped_loop_id.enqueue().result(SOON)
 
+    def test_big_integers_stay_exact(self) -> None:
+        assert jobs.negate.enqueue(3**200).result(SOON) == -(3**200)
+
     def test_output_has_prints_logs_and_the_traceback(self) -> None:
-        with pytest.raises(JobFailed, match="failed: KeyError: 'missing'") as raised:
+        with pytest.raises(JobFailed, match=r"failed: KeyError in chatter \(sample_jobs.py:\d+\): 'missing'") as raised:
             jobs.chatter.enqueue().result(SOON)
         assert "éé\nprinted \\udc80\nbytes \ufffd\nlogged\nTraceback" in raised.value.__notes__[0]
 
@@ -58,14 +61,14 @@ class TestOneJobInEachProcess:
         ("job", "how", "reason"),
         [
             ("plain_fault", "crash", "its process was ended by signal 9"),
-            ("plain_fault", "exit", "SystemExit: 3"),
-            ("plain_fault", "snooze", "'soon' is not a duration"),
+            ("plain_fault", "exit", "SystemExit in misbehave .*: 3"),
+            ("plain_fault", "snooze", "ValueError in misbehave .*: 'soon' is not a duration"),
             ("plain_fault", "reason", "ValueError"),
             ("limited_fault", "block", "time limit of 0.3 s"),
             ("limited_fault", "flood", "time limit of 0.3 s"),
-            ("async_fault", "exit", "SystemExit: 3"),
+            ("async_fault", "exit", "SystemExit in misbehave .*: 3"),
             ("async_fault", "sleep", "(?s)time limit of 2 s.*CancelledError"),
-            ("wrapped_fault", "exit", "SystemExit: 3"),
+            ("wrapped_fault", "exit", "SystemExit in misbehave .*: 3"),
             ("wrapped_fault", "sleep", "(?s)time limit of 2 s.*CancelledError"),
         ],
     )
@@ -84,12 +87,12 @@ class TestOneJobInEachProcess:
     def test_what_a_finished_job_leaves_does_not_fail_the_next(self, client: Client, tmp_path: Path, how: str, attempts: int) -> None:
         jobs.spoil.enqueue(how, tmp_path / "go").result(SOON)
         handle = start_waiting(tmp_path / "go")
-        eventually("its last attempt", lambda: client.request("GET", f"/v1/runs/{handle.id}:1")["attempts"] == attempts)
+        eventually("its last attempt", lambda: client.request("GET", f"/v1/runs/{handle.id}")["attempts"] == attempts)
         (tmp_path / "go").touch()
         assert handle.result(SOON) == attempts
 
     def test_a_failed_job_leaves_no_process_for_its_next_try(self, tmp_path: Path) -> None:
-        with pytest.raises(JobFailed, match="exit status 1"):
+        with pytest.raises(JobFailed, match="CalledProcessError in spoil .*exit status 1"):
             jobs.spoil.enqueue("orphan", tmp_path / "pid").result(SOON)
         assert not is_alive(int((tmp_path / "pid").read_text()))
 
@@ -126,7 +129,7 @@ class TestSharedProcess:
     @pytest.mark.parametrize(("how", "reason"), [("crash", "signal 9"), ("block", "time limit")])
     def test_the_end_of_the_process_fails_only_the_job_that_caused_it(self, client: Client, tmp_path: Path, how: str, reason: str) -> None:
         innocent, guilty = start_waiting(tmp_path / "go"), jobs.async_fault.enqueue(how)
-        eventually("it starts again", lambda: client.request("GET", f"/v1/runs/{innocent.id}:1")["attempts"] == 2)
+        eventually("it starts again", lambda: client.request("GET", f"/v1/runs/{innocent.id}")["attempts"] == 2)
         (tmp_path / "go").touch()
         assert innocent.result(SOON) == 2
         with pytest.raises(JobFailed, match=reason):
@@ -199,7 +202,7 @@ def test_client_and_worker_run_under_gevent() -> None:
         ("app = 1", "expected MODULE:NAME of an App"),
         ("@app.job()\ndef f(db: App): ...", "f: db: <class 'sched_client.app.App'> has no form in JSON"),
         ("@app.job(every=60)\ndef f(day: int): ...", "missing a required argument: 'day'"),
-        ("@app.job(cron='61 * * * *')\ndef f(): ...", "the cluster refuses the periodic jobs: wrong.f: schedule.cron"),
+        ("@app.job(cron='61 * * * *')\ndef f(): ...", "the cluster refuses the jobs: wrong.f: schedule.cron"),
         ("from sched_client import testing\nwith testing.node(): exit()", "start nodes and workers below `if __name__"),
     ],
 )
@@ -207,6 +210,12 @@ def test_a_wrong_application_stops_the_worker(tmp_path: Path, code: str, message
     (tmp_path / "wrong.py").write_text(f"from sched_client import App\napp = App('wrong')\n{code}")
     done = subprocess.run([*WORKER, "wrong:app", "--processes=1"], cwd=tmp_path, capture_output=True, text=True, timeout=SOON)
     assert done.returncode == 1 and message in done.stderr, done.stderr
+
+
+def test_a_token_that_cannot_publish_stops_the_worker(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SCHED_TOKEN", cluster.create_token("only-worker", "worker"))
+    done = subprocess.run([*WORKER, "sample_jobs:app", "--processes=1"], capture_output=True, text=True, timeout=SOON)
+    assert done.returncode == 1 and "app" in done.stderr.partition("ERROR")[2], done.stderr
 
 
 def test_a_worker_without_a_cluster_warns_and_can_be_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

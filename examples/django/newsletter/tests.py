@@ -35,5 +35,5 @@ class WithNode(TestCase):
                 self.client.post("/subscribe", {"email": "ann@example.org"})
                 delete_unconfirmed.enqueue()
                 transaction.set_rollback(True)
-            jobs = [task["labels"]["job"] for task in node.request("GET", "/v1/tasks")["tasks"]]
-        self.assertEqual(jobs, ["newsletter.tasks.delete_unconfirmed"])
+            jobs = [task["name"] for task in node.request("GET", "/v1/tasks")["tasks"]]
+        self.assertEqual(jobs, ["news.newsletter.tasks.delete_unconfirmed"])

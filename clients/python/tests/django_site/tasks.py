@@ -40,7 +40,7 @@ def flaky(context, failures, padding=0):
 def fail(how):
     if how == "give up":
         raise GiveUp
-    return {"date": date.today(), "large": "x" * 20_000}[how]
+    return {"date": date.today(), "large": "x" * 2**20}[how]
 
 
 @task
