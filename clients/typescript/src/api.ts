@@ -8,10 +8,8 @@ type Json<Body> = Body extends { content: { "application/json": infer Document }
 
 export type Problem = Schemas["Problem"];
 export type TaskDocument = Schemas["TaskDocument"];
-export type ChangedTask = Schemas["ChangedTaskView"];
-export type TaskDetails = Schemas["TaskDetails"];
 export type RunDetails = Schemas["RunDetails"];
-export type BatchAnswer = Json<paths["/batch"]["post"]["responses"][200]>;
+export type EnqueuedCalls = Schemas["EnqueuedCalls"];
 export type AppAnswer = Json<paths["/apps/{app}/tasks"]["put"]["responses"][200]>;
 export type PollRequest = Json<Poll["requestBody"]>;
 export type PollAnswer = Json<Poll["responses"][200]>;

@@ -16,10 +16,7 @@ export interface AppOptions {
    * this machine.
    */
   token?: string;
-  /**
-   * Namespace of the tasks; the default is `SCHED_NAMESPACE`. It does not restrict a worker, which serves all namespaces that its token
-   * allows.
-   */
+  /** Namespace of the jobs, for callers and workers. The default is `SCHED_NAMESPACE`, then `default`. */
   namespace?: string;
   /** How long a call is retried while no node responds; 10 s by default. After that, calls fail at once until a node responds. */
   deadline?: Duration;
@@ -63,11 +60,12 @@ export class App {
     return job;
   }
 
-  /** Returns a job whose handler is in another program, for example in Python. */
+  /** Returns a job whose handler is in another program, for example in Python. That program also sets the job's options. */
   declare<Args = unknown, Result = unknown>(
     name: string,
-    options: Omit<Options<{ args?: Schema<Args, unknown>; result?: Schema<unknown, Result> }>, "cron" | "every" | "tz"> = {},
+    options: { args?: Schema<Args, unknown>; result?: Schema<unknown, Result> } = {},
   ): Job<Args, Result> {
+    checkOptions(name, options, ["args", "result"]);
     return new Job(this, name, options);
   }
 

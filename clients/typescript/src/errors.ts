@@ -25,7 +25,7 @@ export class Snooze extends SchedError {
 /** The value of `signal.reason` when the worker stops a handler. */
 export class Stopped extends SchedError {}
 
-/** An argument or result does not match its schema, or cannot be represented in JSON. The message names the invalid value. */
+/** An argument or result is too large, does not match its schema, or cannot be represented in JSON. The message names the value. */
 export class InvalidValue extends SchedError {}
 
 /** The job has failed, and has no try left. */

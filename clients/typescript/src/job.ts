@@ -1,23 +1,18 @@
 import type { TaskDocument } from "./api.js";
 import type { Context } from "./context.js";
-import { type Duration, notNegative, toText } from "./duration.js";
+import { type Duration, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored } from "./errors.js";
 import type { Handle } from "./handle.js";
-import { checkInteger, checkOptions } from "./options.js";
-import { decode, encode, type Schema } from "./values.js";
+import { checkOptions } from "./options.js";
+import { decode, encode, type Schema, UnfitArguments } from "./values.js";
 
-/**
- * Maximum size of a result that a node accepts. This library checks the size too, because a much larger result would not even fit into a
- * request.
- */
-const RESULT_BYTES_MAX = 16 * 1024;
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
 const NOT_STORED = "the job has finished, but its result is not stored";
 
 export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;
 
-/** Options of a job. If an option is omitted, the cluster's default applies. */
+/** Options of a job, which also hold for calls that already wait. If an option is omitted, the cluster's default applies. */
 export interface JobOptions {
   /** Schema of the argument. `enqueue` takes the schema's input type, and the handler receives the schema's output type. */
   args?: Schema;
@@ -61,6 +56,14 @@ export interface EnqueueOptions {
   at?: Date;
   /** Priority, from -100 to 100. Runs with a higher priority start first. */
   priority?: number;
+  /** The call fails if it has not started by this time, or this long after it was enqueued. By default it runs however late it is. */
+  expires?: Duration | Date;
+  /** Replaces the job's queue. A worker must list this queue in its option `queues`, unless another of its jobs uses it. */
+  queue?: string;
+  /** Replaces the job's number of tries. */
+  tries?: number;
+  /** The job's `rate` and `concurrency` count separately for each group key, such as the id of a customer. */
+  groupKey?: string;
   /** Deduplication key. For each job and key, at most one call waits in the queue at a time. */
   key?: string;
   /**
@@ -68,8 +71,11 @@ export interface EnqueueOptions {
    * the waiting call the new argument and start time.
    */
   ifExists?: "keep" | "replace";
+  /** With `"replace"`: the longest time by which further calls can postpone the waiting call. The default is ten times `delay`. */
+  maxWait?: Duration;
 }
 
+const BATCH_OPTIONS = ["delay", "at", "priority", "expires", "queue", "tries", "groupKey"] as const;
 const POLICY_OPTIONS = [
   "tries",
   "retryDelay",
@@ -88,7 +94,7 @@ export type AnyJob = Job<never, unknown>;
 export interface Backend {
   /** Enqueues the job once for each element of `calls`. Each element is a job argument, encoded as JSON. */
   enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]>;
-  handle(job: AnyJob, id: number): Handle<unknown>;
+  handle(job: AnyJob, id: string): Handle<unknown>;
 }
 
 /** The part of an `App` that its jobs and workers use. */
@@ -101,6 +107,8 @@ export interface JobOwner {
 /** A function that workers run. Use `app.job` to create a job. */
 export class Job<Args, Result> {
   readonly name: string;
+  /** Name of the job's task in the cluster, such as `shop.send`. */
+  readonly taskName: string;
   readonly queue: string;
   /** @internal */
   readonly options: JobOptions;
@@ -116,6 +124,7 @@ export class Job<Args, Result> {
       if (options[part] && !options[part]["~standard"]) throw new TypeError(`${name}: ${part}: expected a schema, such as z.object({…})`);
     }
     this.name = name;
+    this.taskName = `${app.name}.${name}`;
     this.queue = options.queue ?? app.name;
     this.options = options;
     this.handler = handler;
@@ -124,27 +133,33 @@ export class Job<Args, Result> {
 
   /** Enqueues a call, and returns when a majority of the nodes has stored it. A wrong argument throws `InvalidValue`. */
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
-    checkOptions(this.name, options, ["delay", "at", "priority", "key", "ifExists"]);
-    if (options.ifExists && options.key === undefined) throw new TypeError(`${this.name}: ifExists needs a key`);
-    // Reject objects and `null` as keys. Different objects convert to the same string, so unrelated calls would be dropped as duplicates.
-    if (typeof options.key === "object") throw new TypeError(`${this.name}: key: expected a text`);
+    this.#checkCallOptions(options, [...BATCH_OPTIONS, "key", "ifExists", "maxWait"]);
     const [handle] = await this.#app.backend.enqueue(this, [await this.encodeArgs(args)], options);
     return handle as Handle<Result>;
   }
 
   /** Enqueues a call for each argument, in batches. If any argument does not match the schema, no call is enqueued. */
-  async enqueueMany(list: Iterable<Args>, options: Omit<EnqueueOptions, "key" | "ifExists"> = {}): Promise<Handle<Result>[]> {
-    checkOptions(this.name, options, ["delay", "at", "priority"]);
+  async enqueueMany(list: Iterable<Args>, options: Omit<EnqueueOptions, "key" | "ifExists" | "maxWait"> = {}): Promise<Handle<Result>[]> {
+    this.#checkCallOptions(options, BATCH_OPTIONS);
     const calls = await Promise.all(Array.from(list, (args, index) => this.encodeArgs(args, `[${index}]`)));
     return (await this.#app.backend.enqueue(this, calls, options)) as Handle<Result>[];
+  }
+
+  #checkCallOptions(options: EnqueueOptions, known: readonly (keyof EnqueueOptions)[]): void {
+    checkOptions(this.name, options, known);
+    if (options.ifExists && options.key === undefined) throw new TypeError(`${this.name}: ifExists needs a key`);
+    // Reject objects and `null` as keys. Different objects convert to the same string, so unrelated calls would share a key.
+    const wrong = (["key", "groupKey"] as const).find((name) => typeof options[name] === "object");
+    if (wrong) throw new TypeError(`${this.name}: ${wrong}: expected a text`);
   }
 
   /**
    * Returns a handle for a call of this job that was enqueued earlier. If `id` does not identify such a call, the handle's methods throw
    * `Refused`.
    */
-  handle(id: number): Handle<Result> {
-    return this.#app.backend.handle(this, checkInteger("id", id, 1, Number.MAX_SAFE_INTEGER)) as Handle<Result>;
+  handle(id: string): Handle<Result> {
+    if (!/^\d+:\d+$/.test(id)) throw new RangeError(`id: ${id}; expected the id of a call, such as "42:7"`);
+    return this.#app.backend.handle(this, id) as Handle<Result>;
   }
 
   /** @internal */
@@ -163,14 +178,11 @@ export class Job<Args, Result> {
   async execute(received: unknown, context: Context): Promise<string | undefined> {
     const { name, options, handler } = this;
     if (!handler) throw new GiveUp(`${name} has no handler in this program`);
-    const args = options.args ? await decode(`${name}: args`, received, options.args).catch(giveUp) : received;
+    const args = options.args ? await decode(`${name}: args`, received, options.args).catch(markUnfit) : received;
     const result = await handler(args as never, context);
     if (result === undefined && !options.result) return undefined;
     try {
-      const json = await encode(`${name}: result`, result, options.result);
-      const bytes = Buffer.byteLength(json ?? "");
-      if (bytes > RESULT_BYTES_MAX) throw new InvalidValue(`${name}: result: has ${bytes} bytes; expected at most ${RESULT_BYTES_MAX}`);
-      return json;
+      return await encode(`${name}: result`, result, options.result);
     } catch (error) {
       // Return a placeholder instead of failing the job. The job's work is done, and a failure would cause that work to be repeated.
       const reason = (error instanceof Error ? error.message : String(error)).slice(0, 1000).toWellFormed();
@@ -180,42 +192,27 @@ export class Job<Args, Result> {
   }
 
   /** @internal */
-  toTask(args: unknown, { delay, at, key, priority = this.options.priority }: EnqueueOptions): TaskDocument {
-    const { tries, retryDelay, timeLimit, progressTimeout, lease, rate, concurrency, policy } = this.options;
-    const name = `${this.#app.name}.${this.name}`;
-    const group = concurrency === undefined ? rate && name : `${name}:${concurrency}`;
+  toTask(): TaskDocument {
+    const { cron, every, tz, tries, retryDelay, timeLimit, progressTimeout, lease, priority, rate, concurrency, policy } = this.options;
     return {
-      // A task's name may not contain a comma or end in `:NUMBER`, so the key is escaped and put in brackets.
-      name: key === undefined ? undefined : `${this.#app.name}:${this.name}[${String(key).replace(/[%,]/g, encodeURIComponent)}]`,
-      labels: { job: this.name },
-      schedule: at || delay ? { at: at?.toISOString(), in: toText(delay && notNegative(delay)) } : undefined,
-      late_ok: at && true,
-      action: { queue: this.queue, payload: { job: this.name, args }, progress_timeout: toText(progressTimeout) },
+      name: this.taskName,
+      schedule: cron === undefined && every === undefined ? { manual: true } : { cron, every: toText(every), tz },
+      action: { queue: this.queue, job: true, progress_timeout: toText(progressTimeout) },
       policy: {
         tries,
         retry_delay: toText(retryDelay),
         time_limit: toText(timeLimit),
         lease: toText(lease),
         priority,
-        group,
+        group: concurrency === undefined ? undefined : `${this.taskName}:${concurrency}`,
         rate,
         ...policy,
       },
     };
   }
-
-  /** @internal */
-  toPeriodicTask(): TaskDocument | undefined {
-    const { cron, every, tz } = this.options;
-    if (cron === undefined && every === undefined) return undefined;
-    return { ...this.toTask(undefined, {}), name: `${this.#app.name}.${this.name}`, schedule: { cron, every: toText(every), tz } };
-  }
 }
 
-/**
- * Turns `InvalidValue` into `GiveUp`, because a retry would get the same argument. Any other error that the schema throws is rethrown, so
- * the job is retried.
- */
-function giveUp(error: unknown): never {
-  throw error instanceof InvalidValue ? new GiveUp(error.message) : error;
+/** Turns `InvalidValue` into `UnfitArguments`. Any other error that the schema throws is an ordinary failure. */
+function markUnfit(error: unknown): never {
+  throw error instanceof InvalidValue ? new UnfitArguments(error.message) : error;
 }

@@ -38,7 +38,7 @@ class FakeCall implements Handle<unknown> {
   #result: Promise<unknown> | undefined;
 
   constructor(
-    readonly id: number,
+    readonly id: string,
     readonly job: AnyJob,
     readonly args: string | undefined,
     readonly options: EnqueueOptions,
@@ -57,10 +57,10 @@ class FakeCall implements Handle<unknown> {
     this.isWaiting = false;
     for (let tryNumber = 1; ; tryNumber++) {
       try {
-        return await runAttempt(this.job, this.args, { run: `${this.id}:1`, tryNumber });
+        return await runAttempt(this.job, this.args, { run: this.id, tryNumber });
       } catch (cause) {
         if (cause instanceof Snooze) throw cause;
-        const isLast = cause instanceof GiveUp || tryNumber >= (this.job.options.tries ?? 1);
+        const isLast = cause instanceof GiveUp || tryNumber >= (this.options.tries ?? this.job.options.tries ?? 1);
         if (isLast) throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
       }
     }
@@ -76,19 +76,19 @@ export interface FakeQueue {
   restore(): void;
 }
 
-/** Keeps the calls of an application in memory. `handle.result` runs its call. Delays, keys and rates have no effect. */
+/** Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys and rates have no effect. */
 export function fakeQueue(app: App): FakeQueue {
   const calls: FakeCall[] = [];
   const restore = replaceBackend(app, {
     async enqueue(job, list, options) {
       const first = calls.length;
       if (first + list.length > CALLS_MAX) throw new RangeError(`a fake queue takes at most ${CALLS_MAX} calls`);
-      for (const args of list) calls.push(new FakeCall(calls.length + 1, job, args, options));
+      for (const args of list) calls.push(new FakeCall(`1:${calls.length + 1}`, job, args, options));
       return calls.slice(first);
     },
-    handle(_, id) {
-      const call = calls[id - 1];
-      if (!call) throw new RangeError(`the fake queue has no call ${id}`);
+    handle(job, id) {
+      const call = calls.find((call) => call.id === id && call.job.name === job.name);
+      if (!call) throw new RangeError(`the fake queue has no call ${id} of ${job.name}`);
       return call;
     },
   });

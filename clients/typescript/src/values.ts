@@ -7,6 +7,11 @@ import { InvalidValue } from "./errors.js";
 
 /** Maximum nesting of a value. The node parses 128 levels, and the request around the value uses some of them. */
 const DEPTH_MAX = 100;
+/** Maximum size of an argument or result. The node checks it too, but a much larger value would not even fit into a request. */
+const BYTES_MAX = 1024 * 1024;
+
+/** The argument of a call does not match the schema in this version of the application. Another version may accept it. */
+export class UnfitArguments extends InvalidValue {}
 
 /** A validator that follows [Standard Schema](https://standardschema.dev), for example from Zod or Valibot. */
 export interface Schema<Input = unknown, Output = Input> {
@@ -31,6 +36,8 @@ export async function encode(name: string, value: unknown, schema: Schema | unde
   const dates = new Map<number, string>();
   if (value !== undefined) checkJson(value, [name], dates);
   const json: string | undefined = JSON.stringify(value);
+  const bytes = Buffer.byteLength(json ?? "");
+  if (bytes > BYTES_MAX) throw new InvalidValue(`${name}: has ${bytes} bytes; expected at most 1 MiB, so pass the address of large data`);
   const expected = schema && (await validate(name, value, schema));
   if (dates.size === 0) return json;
   const received = await schema?.["~standard"].validate(JSON.parse(json));
@@ -44,6 +51,20 @@ export async function decode(name: string, value: unknown, schema: Schema): Prom
   // If the schema rejects `null`, try `undefined`, because JSON has no `undefined` and other languages send `null` in its place.
   if (value === null) return validate(name, null, schema).catch(() => validate(name, undefined, schema));
   return validate(name, value, schema);
+}
+
+/**
+ * Returns a text that changes with the structure of a schema, or `undefined` if the schema does not show its structure. Default values are
+ * left out, because they can differ between processes with the same code, as a random id does.
+ */
+export function describeSchema(schema: Schema | undefined): string | undefined {
+  try {
+    const { jsonSchema } = (schema?.["~standard"] ?? {}) as { jsonSchema?: { input(options: object): unknown } };
+    const structure = jsonSchema?.input({ target: "draft-07", libraryOptions: { unrepresentable: "any" } }) ?? schema;
+    return JSON.stringify(structure, (key, value) => (key === "default" || key === "fallback" ? undefined : value));
+  } catch {
+    return undefined;
+  }
 }
 
 async function validate(name: string, value: unknown, schema: Schema): Promise<unknown> {

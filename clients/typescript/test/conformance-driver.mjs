@@ -7,7 +7,7 @@ import { App, GiveUp, Snooze } from "sched-client";
 import * as v from "valibot";
 import { healthy, misbehave } from "./neighbours.cjs";
 
-const { app: appName, folder, name, slots, prefetch, grace, periodic } = JSON.parse(process.env.CONFORMANCE);
+const { app: appName, folder, name, slots, prefetch, grace, periodic, options, is_newer } = JSON.parse(process.env.CONFORMANCE);
 const app = new App(appName);
 const integer = v.pipe(v.number(), v.integer());
 const record = (event, tag) => appendFileSync(`${folder}/events`, `${event} ${tag}\n`);
@@ -17,12 +17,21 @@ function mark({ tag }) {
   return tag;
 }
 
+/** Defines a job, with the further options that the test has set. */
+function define(name, ...rest) {
+  const handler = rest.pop();
+  const { time_limit, progress_timeout, ...further } = options?.[name] ?? {};
+  return app.job(name, { ...rest[0], ...further, timeLimit: time_limit, progressTimeout: progress_timeout }, handler);
+}
+
 const jobs = [
-  app.job("echo", ({ value }) => value),
-  app.job("add", { args: v.object({ a: integer, b: integer }) }, ({ a, b }) => a + b),
-  app.job("mark", mark),
-  app.job("limited", { rate: "2/s" }, mark),
-  app.job("hold", async ({ tag }, { progress, signal }) => {
+  define("echo", ({ value }) => value),
+  define("add", { args: v.object({ a: integer, b: integer }) }, ({ a, b }) => a + b),
+  define("greet", { args: v.object({ who: is_newer ? v.string() : integer }), tries: 2, retryDelay: 200 }, ({ who }) => who),
+  define("repeat", ({ text, times }) => text.repeat(times)),
+  define("mark", mark),
+  define("limited", { rate: "2/s" }, mark),
+  define("hold", async ({ tag }, { progress, signal }) => {
     console.log("holding", tag);
     progress(50, "half way");
     record("start", tag);
@@ -30,36 +39,36 @@ const jobs = [
     while (!existsSync(`${folder}/${tag}`)) await sleep(50, undefined, { signal });
     return tag;
   }),
-  app.job("block", ({ tag, seconds }) => {
+  define("block", ({ tag, seconds }) => {
     record("start", tag);
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, seconds * 1000);
     record("end", tag);
     return tag;
   }),
-  app.job("flaky", { args: v.object({ tag: v.string(), failures: integer }), tries: 3, retryDelay: 200 }, (args, { tryNumber }) => {
+  define("flaky", { args: v.object({ tag: v.string(), failures: integer }), tries: 3, retryDelay: 200 }, (args, { tryNumber }) => {
     record("start", args.tag);
     if (tryNumber <= args.failures) throw new Error(`try ${tryNumber} failed`);
     return tryNumber;
   }),
-  app.job("give_up", { tries: 3 }, () => {
+  define("give_up", { tries: 3 }, () => {
     throw new GiveUp("no such customer");
   }),
-  app.job("snooze", { tries: 1 }, ({ delay = "300ms" }, { attemptNumber, tryNumber }) => {
+  define("snooze", { tries: 1 }, ({ delay = "300ms" }, { attemptNumber, tryNumber }) => {
     if (attemptNumber === 1) throw new Snooze(delay);
     return [attemptNumber, tryNumber];
   }),
-  app.job("unencodable", { tries: 3 }, () => mark),
-  app.job("span", async ({ tag }, { signal }) => {
+  define("unencodable", { tries: 3 }, () => mark),
+  define("span", async ({ tag }, { signal }) => {
     record("enter", tag);
     await sleep(500, undefined, { signal });
     record("leave", tag);
     return tag;
   }),
-  app.job("misbehave", ({ kind }, { signal }) => {
+  define("misbehave", ({ kind }, { signal }) => {
     record("start", process.pid);
     return misbehave(kind, `${folder}/pids`, signal);
   }),
-  app.job("healthy", healthy),
+  define("healthy", healthy),
 ];
 for (const [name, schedule] of Object.entries(periodic)) app.job(name, schedule, () => {});
 
@@ -92,8 +101,10 @@ async function callAfter(seconds) {
 const calls = {
   traffic: ({ rate, seconds }) => Promise.all(Array.from({ length: rate * seconds }, (_, number) => callAfter(number / rate))),
   crowd: async (request) => (await Promise.all(Array(request.callers).fill(request).map(callRepeatedly))).reduce((a, b) => a + b),
-  enqueue: async ({ job, args, options: { at, if_exists, ...options } }) =>
-    remember(await findJob(job).enqueue(args, { ...options, at: at && new Date(at), ifExists: if_exists })),
+  enqueue: async ({ job, args, options: { at, if_exists, max_wait, group_key, ...options } }) =>
+    remember(
+      await findJob(job).enqueue(args, { ...options, at: at && new Date(at), ifExists: if_exists, maxWait: max_wait, groupKey: group_key }),
+    ),
   enqueue_many: async ({ job, args }) => (await findJob(job).enqueueMany(args)).map(remember),
   result: ({ id, timeout }) => handles.get(id).result({ timeout: timeout * 1000 }),
   cancel: ({ id }) => handles.get(id).cancel(),

@@ -71,11 +71,12 @@ test("a new token in the file is noticed", async (t) => {
 
 test("a batch is repeated with its key, and a final refusal names the accepted calls", async (t) => {
   const denied = { status: 403, detail: "denied" };
-  const answers = [{ results: [{ id: 1 }, denied, { status: 503 }] }, { results: [{ id: 1 }, denied, { id: 2 }] }];
+  const answers = [{ status: 503 }, { runs: ["1:1", "1:2"] }, denied];
   const server = await startServer(t, { answer: () => answers.shift() });
   const job = connect([server]).declare("send");
-  const error = await job.enqueueMany([1, 2, 3]).catch((error) => error);
-  assert.deepEqual([error.name, ...error.handles.map((handle) => handle?.id)], ["PartlyEnqueued", 1, undefined, 2]);
+  const error = await job.enqueueMany(Array(3).fill("x".repeat(500_000))).catch((error) => error);
+  assert.deepEqual([error.name, ...error.handles.map((handle) => handle?.id)], ["PartlyEnqueued", "1:1", "1:2", undefined]);
+  assert.ok(server.calls.every((call) => call["content-length"] < 2 ** 20));
   assert.match(server.calls[0]["idempotency-key"], /^once-\d+-[\da-f]{32}$/);
   assert.equal(server.calls[0]["idempotency-key"], server.calls[1]["idempotency-key"]);
 });

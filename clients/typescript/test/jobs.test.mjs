@@ -6,6 +6,7 @@ import { App, GiveUp, JobCancelled, Snooze } from "sched-client";
 import { fakeQueue, runJob } from "sched-client/testing";
 import * as v from "valibot";
 import { z } from "zod";
+import { describeSchema } from "../dist/values.js";
 
 const date = new Date("2031-05-01T09:00:00.123Z");
 
@@ -70,6 +71,18 @@ test("results follow the same rules", async () => {
   await assert.rejects(run(z.number(), undefined), /^ResultNotStored: .*send: result: /);
 });
 
+test("the description of a schema changes with its fields, but not with its use or its default values", async () => {
+  for (const make of [
+    (type) => z.object({ to: z[type](), at: z.coerce.date().optional(), id: z.number().default(Math.random).transform(String) }),
+    (type) => v.object({ to: v[type](), id: v.optional(v.number(), Math.random()) }),
+  ]) {
+    const used = make("string");
+    await deliver(used, { to: "ann" });
+    assert.equal(describeSchema(used), describeSchema(make("string")));
+    assert.notEqual(describeSchema(used), describeSchema(make("number")));
+  }
+});
+
 test("mistakes in options are refused at once", async () => {
   const app = new App("shop");
   const job = app.job("send", () => {});
@@ -82,7 +95,10 @@ test("mistakes in options are refused at once", async () => {
   await assert.rejects(job.enqueue(undefined, { ifExists: "replace" }), /needs a key/);
   for (const key of [null, { id: 1 }]) await assert.rejects(job.enqueue(undefined, { key }), /key: expected a text/);
   await assert.rejects(job.enqueue(1, 2), /expected an object with options, not 2/);
-  assert.throws(() => job.handle("2"), /id: the text "2"/);
+  await assert.rejects(job.enqueueMany([1], { groupKey: {} }), /groupKey: expected a text/);
+  await assert.rejects(job.enqueue("é".repeat(2 ** 19)), /^InvalidValue: send: args: has 1048578 bytes; expected at most 1 MiB/);
+  assert.throws(() => app.declare("other", { rate: "1/s" }), /unknown option "rate"/);
+  for (const id of [2, "2", "2:1/../../tasks"]) assert.throws(() => job.handle(id), /expected the id of a call/);
 });
 
 test("a fake queue lists calls, and runs them with their tries and the calls that they make", async () => {
@@ -99,5 +115,5 @@ test("a fake queue lists calls, and runs them with their tries and the calls tha
   assert.deepEqual(queue.enqueued(first), [{ args: "a", delay: "1h" }]);
   await assert.rejects(queue.runAll(), /^JobFailed: second has failed: GiveUp: enough/);
   await assert.rejects(cancelled.result(), JobCancelled);
-  assert.deepEqual([await first.handle(kept.id).result(), seen, queue.enqueued(first)], [3, ["a 1", "a 2"], []]);
+  assert.deepEqual([await first.handle(kept.id).result(), seen, queue.enqueued(first)], ["1:3", ["a 1", "a 2"], []]);
 });

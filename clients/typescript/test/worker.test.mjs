@@ -13,7 +13,7 @@ import { eventually, setEnv, temporaryFolder } from "./support.mjs";
 const node = await startNode();
 after(node.stop);
 const connection = { endpoints: node.endpoint, token: node.token };
-const readRun = (app, { id }) => app.request("GET", `/runs/${id}:1`);
+const readRun = (app, { id }) => app.request("GET", `/runs/${id}`);
 
 /** Starts a program that has `app`, and `block` to block its event loop until it gets input. */
 function startProgram(t, app, code, options = connection, stderr = "ignore") {
@@ -45,8 +45,12 @@ test("a handler that ignores its signal is reported, and keeps its slot until it
 
 test("onStuck kills a blocked process, after it has reported the failure with its output", async (t) => {
   const app = new App("kill", connection);
-  const child = startProgram(t, app, `app.job("stuck", () => block(console.log("last words"))); app.work({ onStuck: "kill" });`);
-  const handle = await app.declare("stuck", { timeLimit: "1s" }).enqueue();
+  const child = startProgram(
+    t,
+    app,
+    `app.job("stuck", { timeLimit: "1s" }, () => block(console.log("last words"))); app.work({ onStuck: "kill" });`,
+  );
+  const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [null, "SIGKILL"]);
   await assert.rejects(handle.result(), /time limit/);
   assert.equal((await readRun(app, handle)).output_tail, "last words\n");
@@ -56,8 +60,8 @@ test("onStuck kills a blocked process that has lost contact", async (t) => {
   const app = new App("alone");
   const own = await startNode(app);
   t.after(own.stop);
-  await app.declare("stuck", { concurrency: 1 }).enqueue();
-  const code = `app.job("stuck", () => block(console.log("started"))); app.work({ onStuck: "kill" });`;
+  await app.declare("stuck").enqueue();
+  const code = `app.job("stuck", { concurrency: 1 }, () => block(console.log("started"))); app.work({ onStuck: "kill" });`;
   const child = startProgram(t, app, code, { endpoints: own.endpoint, token: own.token });
   await once(child.stdout, "data");
   const [exit] = await Promise.all([once(child, "exit"), own.stop()]);
@@ -104,8 +108,8 @@ test("odd errors and progress do not end the worker", async (t) => {
 
 test("the output of a failed job ends with the application's own frame", async (t) => {
   const app = new App("frames", connection);
-  startProgram(t, app, `app.job("throw", function handler() { throw new Error("bad config"); }); app.work();`);
-  const handle = await app.declare("throw", { tries: 1 }).enqueue();
+  startProgram(t, app, `app.job("throw", { tries: 1 }, function handler() { throw new Error("bad config"); }); app.work();`);
+  const handle = await app.declare("throw").enqueue();
   await assert.rejects(handle.result());
   assert.match((await readRun(app, handle)).output_tail, /bad config\n +at .*handler .*\n$/);
 });
@@ -113,15 +117,18 @@ test("the output of a failed job ends with the application's own frame", async (
 test("results and output beyond the size of a request all arrive", async (t) => {
   const app = new App("large", connection);
   const code = `const waiting = [];
-    app.job("large", async () => {
+    app.job("large", { policy: { lease: "1m" } }, async (length) => {
       await new Promise((resolve) => waiting.push(resolve) === 50 && waiting.forEach((wake) => wake()));
       process.stderr.write("€".repeat(40000) + "\\x01".repeat(16380));
-      return "x".repeat(16000);
+      return "x".repeat(length);
     });
     app.work({ slots: 50 });`;
   startProgram(t, app, code);
-  const handles = await app.declare("large", { policy: { lease: "1m" } }).enqueueMany(Array(50));
-  for (const handle of handles) assert.equal((await handle.result()).length, 16_000);
+  const lengths = Array(50)
+    .fill(16_000)
+    .fill(2 ** 20 - 2, 45);
+  const handles = await app.declare("large").enqueueMany(lengths);
+  for (const [index, handle] of handles.entries()) assert.equal((await handle.result()).length, lengths[index]);
   assert.equal((await readRun(app, handles[0])).output_tail, `€${"\x01".repeat(16_380)}`);
 });
 
@@ -139,9 +146,12 @@ test("every option of a job reaches the node, with the context of schedcli login
   execFileSync("schedcli", ["login", node.endpoint], { input: node.token, stdio: "pipe" });
   const app = new App("options");
   const limits = { tries: 2, retryDelay: 3000, timeLimit: "4m", progressTimeout: "5s", priority: 6, rate: "7/s", concurrency: 8 };
-  const { id } = await app.declare("all", { ...limits, queue: "other", lease: "9m" }).enqueue(1);
-  const { action, policy } = (await app.request("GET", `/tasks/${id}`)).document;
-  assert.deepEqual(action, { queue: "other", payload: { job: "all", args: 1 }, progress_timeout: "5s" });
+  const served = new App("options", connection);
+  served.job("all", { ...limits, queue: "other", lease: "9m" }, () => {});
+  startWorker(t, served);
+  await (await app.declare("all").enqueue()).result();
+  const { action, policy } = (await app.request("GET", "/tasks/options.all")).document;
+  assert.deepEqual(action, { queue: "other", job: true, progress_timeout: "5s" });
   assert.deepEqual(policy, {
     tries: 2,
     retry_delay: "3s",
@@ -153,13 +163,40 @@ test("every option of a job reaches the node, with the context of schedcli login
   });
 });
 
+test("every option of a call reaches the node", async (t) => {
+  const app = new App("calls", connection);
+  const job = app.job("all", { retryDelay: 1 }, (text, { tryNumber }) => (tryNumber === 2 ? text : Promise.reject("again")));
+  const expires = new Date("2099-01-01");
+  const options = { key: "a,b:1", ifExists: "replace", delay: "1h", maxWait: 1, expires, queue: "own", tries: 2, groupKey: 7 };
+  const [first, second] = [await job.enqueue("old", options), await job.enqueue("new", options)];
+  startWorker(t, app, { queues: ["own"] });
+  assert.deepEqual([first.id, await first.result({ timeout: "1m" })], [second.id, "new"]);
+  const { call } = await readRun(app, first);
+  assert.deepEqual([call.key, call.group_key, new Date(call.expires)], ["a,b:1", "7", expires]);
+});
+
+test("the reason of a failure names the application's frame, not that of a package or of Node.js", async (t) => {
+  const app = new App("causes", connection);
+  const code = `const check = () => require("valibot").parse(require("valibot").string(), 1);
+    const read = () => require("node:fs").readFileSync("/none");
+    const charge = () => { throw new (class Declined extends Error {})("card: 7"); };
+    app.job("throw", (index) => [() => check(), () => read(), () => charge()][index]());
+    app.work();`;
+  startProgram(t, app, code);
+  const handles = await app.declare("throw").enqueueMany([0, 1, 2]);
+  await assert.rejects(handles[0].result(), /ValiError in check \(\[eval\]:2\): Invalid type/);
+  await assert.rejects(handles[1].result(), / Error in read \(\[eval\]:3\): ENOENT/);
+  await assert.rejects(handles[2].result(), /Declined in charge \(\[eval\]:4\): card: 7$/);
+});
+
 test("a handle neither reads nor cancels a call of another job", async () => {
   const app = new App("handles", connection);
   const { id } = await app.declare("private").enqueue(1, { delay: "1h" });
   const handle = app.declare("public").handle(id);
   await assert.rejects(handle.result({ timeout: 0 }), /not a call of public/);
   await assert.rejects(handle.cancel(), /not a call of public/);
-  assert.equal((await app.request("GET", `/tasks/${id}`)).state, "QUEUED");
+  await assert.rejects(new App("other", connection).declare("private").handle(id).cancel(), /not a call of private/);
+  assert.equal((await readRun(app, { id })).state, "PENDING");
 });
 
 test("a wait for a call without a worker ends with advice", async () => {
@@ -187,9 +224,9 @@ test("a worker whose slots are stuck exits, after it has reported them", async (
   const child = startProgram(
     t,
     app,
-    `app.job("stuck", () => new Promise((resolve) => setTimeout(resolve, 600_000))); app.work({ slots: 2 });`,
+    `app.job("stuck", { timeLimit: 100 }, () => new Promise((resolve) => setTimeout(resolve, 600_000))); app.work({ slots: 2 });`,
   );
-  const handle = await app.declare("stuck", { timeLimit: 100 }).enqueue();
+  const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [75, null]);
   await assert.rejects(handle.result({ timeout: 0 }), /time limit/);
 });
@@ -197,10 +234,10 @@ test("a worker whose slots are stuck exits, after it has reported them", async (
 test("an error outside of handlers ends the process as usual, and its runs move at once with that error", async (t) => {
   const app = new App("outside", connection);
   const code = `process.stdin.on("data", () => { throw new Error("web server"); });
-    app.job("wait", () => new Promise(() => console.log("started")));
+    app.job("wait", { lease: "1h" }, () => new Promise(() => console.log("started")));
     app.work();`;
   const child = startProgram(t, app, code);
-  const handle = await app.declare("wait", { lease: "1h" }).enqueue();
+  const handle = await app.declare("wait").enqueue();
   await once(child.stdout, "data");
   child.stdin.write("\n");
   assert.deepEqual(await once(child, "exit"), [1, null]);
@@ -219,28 +256,28 @@ test("SIGTERM ends a process that also serves HTTP", async (t) => {
 test("errors in callbacks, also after a stop or the end, cost neither the process nor a slot", async (t) => {
   const app = new App("callbacks", connection);
   const code = `const fail = () => { throw new Error("bad"); };
-    app.job("callback", () => new Promise((resolve) => setTimeout(() => resolve(fail()))));
-    app.job("listener", (_, { signal }) => new Promise(() => signal.addEventListener("abort", fail)));
+    app.job("callback", { concurrency: 1, tries: 2, retryDelay: 1 }, () => new Promise((resolve) => setTimeout(() => resolve(fail()))));
+    app.job("listener", { timeLimit: 100 }, (_, { signal }) => new Promise(() => signal.addEventListener("abort", fail)));
     app.job("late", () => void setTimeout(fail, 200));
     app.job("pid", () => process.pid);
     app.work({ slots: 1 });`;
   const child = startProgram(t, app, code);
-  const call = async (name, options) => (await app.declare(name, options).enqueue()).result({ timeout: "1m" });
+  const call = async (name) => (await app.declare(name).enqueue()).result({ timeout: "1m" });
   await call("late");
-  await assert.rejects(call("callback", { concurrency: 1, tries: 2, retryDelay: 1 }), /uncaught Error: bad$/);
-  await assert.rejects(call("listener", { timeLimit: 100 }), /time limit of 100 ms$/);
+  await assert.rejects(call("callback"), /uncaught Error in fail \(\[eval\]:\d+\): bad$/);
+  await assert.rejects(call("listener"), /time limit of 100 ms$/);
   assert.equal(await call("pid"), child.pid);
 });
 
 test("a stalled log blocks no handler after a child process has inherited it", async (t) => {
   const app = new App("inherited", connection);
-  const code = `app.job("log", () => {
+  const code = `app.job("log", { timeLimit: "10s" }, () => {
       require("node:child_process").execSync("true", { stdio: "inherit" });
       console.log("x".repeat(2_000_000));
     });
     app.work();`;
   startProgram(t, app, code);
-  await (await app.declare("log", { timeLimit: "10s" }).enqueue()).result();
+  await (await app.declare("log").enqueue()).result();
 });
 
 test("the output of a handler's program reaches the log whole, and the worker still exits by itself", async (t) => {
@@ -321,9 +358,9 @@ test("a supervisor that was killed is replaced, and the new one knows the runnin
 
 test("the programs of an exclusive job end with its failure", async (t) => {
   const app = new App("leftover", connection);
-  const code = `${RUN_SHELL} app.job("fail", () => runShell("sleep 60 & echo $!").then(() => Promise.reject("broken"))); app.work();`;
+  const code = `${RUN_SHELL} app.job("fail", { concurrency: 1, tries: 1 }, () => runShell("sleep 60 & echo $!").then(() => Promise.reject("broken"))); app.work();`;
   const printed = once(startProgram(t, app, code).stdout, "data");
-  await assert.rejects((await app.declare("fail", { concurrency: 1, tries: 1 }).enqueue()).result(), /broken/);
+  await assert.rejects((await app.declare("fail").enqueue()).result(), /broken/);
   const program = Number(await printed);
   await eventually(() => !isAlive(program));
 });
@@ -331,13 +368,13 @@ test("the programs of an exclusive job end with its failure", async (t) => {
 test("a worker that has too few files left for a program exits, and its job keeps its try", async (t) => {
   const app = new App("files", connection);
   const code = `const [{ execSync }, fs] = [require("node:child_process"), require("node:fs")];
-    app.job("spawn", () => {
+    app.job("spawn", { tries: 1 }, () => {
       execSync("prlimit --nofile=256 --pid " + process.pid);
       while (fs.openSync("/dev/null") < 252);
       execSync("true");
     });
     app.work();`;
   const child = startProgram(t, app, code);
-  const handle = await app.declare("spawn", { tries: 1 }).enqueue();
+  const handle = await app.declare("spawn").enqueue();
   await eventually(async () => child.exitCode === 75 && (await readRun(app, handle)).state === "PENDING");
 });

@@ -1,15 +1,17 @@
-import type { BatchAnswer, ChangedTask, Problem } from "../api.js";
-import { PartlyEnqueued, Refused } from "../errors.js";
+import type { EnqueuedCalls } from "../api.js";
+import { notNegative, toText } from "../duration.js";
+import { PartlyEnqueued } from "../errors.js";
 import type { Handle } from "../handle.js";
 import type { AnyJob, Backend, EnqueueOptions } from "../job.js";
 import { ClusterHandle } from "./handle.js";
-import { isTemporary, Transport, type TransportOptions } from "./transport.js";
+import { Transport, type TransportOptions } from "./transport.js";
 
-/** Maximum size of a batch. It stays below the node's limits for a request, which are 1,000 tasks and 4 MiB. */
-const BATCH_TASKS_MAX = 500;
+/** Maximum size of a batch, which becomes one entry of the cluster's log. A larger call is sent alone. */
+const BATCH_CALLS_MAX = 500;
 const BATCH_BYTES_MAX = 1024 * 1024;
-/** Timeout for the first try of a batch. It is long, because an early retry would only add to the load of a slow cluster. */
-const BATCH_TRY_MS = 8000;
+/** Timeout for the first try of a large request. It is long, because an early retry would only add to the load of a slow cluster. */
+const LARGE_TRY_MS = 8000;
+const LARGE_CHARACTERS_MIN = 16 * 1024;
 
 export class ClusterBackend implements Backend {
   // This field is private, so that logging an `App` does not reveal the token.
@@ -29,54 +31,55 @@ export class ClusterBackend implements Backend {
     return (this.#transport ??= new Transport(this.#options));
   }
 
-  handle(job: AnyJob, id: number): Handle<unknown> {
+  handle(job: AnyJob, id: string): Handle<unknown> {
     return new ClusterHandle(this.transport, job, id);
   }
 
   async enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]> {
-    const documents = calls.map((args) => JSON.stringify(job.toTask(args && JSON.parse(args), options)));
-    if (documents.length !== 1) return this.#submitBatches(job, documents);
-    const path = this.transport.inNamespace("/tasks", options.key === undefined ? {} : { if_exists: options.ifExists ?? "keep" });
-    const task = await this.transport.call<ChangedTask>({ method: "POST", path, body: documents[0] });
-    return [this.handle(job, task.id)];
-  }
-
-  async #submitBatches(job: AnyJob, documents: string[]): Promise<Handle<unknown>[]> {
-    const handles = new Array<Handle<unknown>>(documents.length);
-    let offset = 0;
-    // After a temporary rejection the whole batch is sent again. The idempotency key keeps accepted tasks from being created twice.
-    const check = ({ results }: BatchAnswer) => {
-      const problems: Problem[] = [];
-      for (const [index, result] of results.entries()) {
-        if ("id" in result) handles[offset + index] = this.handle(job, result.id);
-        else problems.push(result);
-      }
-      if (problems[0]) throw new Refused(problems.find(isTemporary) ?? problems[0]);
-    };
+    const head = encodeOptions(job, options);
+    const documents = calls.map((args) => (args === undefined ? head : `${head.slice(0, -1)},"args":${args}}`));
+    const handles: Handle<unknown>[] = [];
     try {
       for (const batch of splitIntoBatches(documents)) {
-        await this.transport.call(
-          { method: "POST", path: this.transport.inNamespace("/batch"), body: `[${batch.join()}]` },
-          { check, tryMs: BATCH_TRY_MS },
-        );
-        offset += batch.length;
+        const request = { method: "POST", path: this.transport.inNamespace("/calls"), body: `[${batch.join()}]` };
+        const tryMs = request.body.length >= LARGE_CHARACTERS_MIN ? LARGE_TRY_MS : undefined;
+        const { runs } = await this.transport.call<EnqueuedCalls>(request, { tryMs });
+        handles.push(...runs.map((id) => this.handle(job, id)));
       }
     } catch (error) {
-      throw handles.some(Boolean) ? new PartlyEnqueued([...handles], error as Error) : error;
+      const known = calls.map((_, index) => handles[index]);
+      throw handles.length > 0 ? new PartlyEnqueued(known, error as Error) : error;
     }
     return handles;
   }
+}
+
+/** Returns a call without its argument, as JSON. */
+function encodeOptions(job: AnyJob, { delay, expires, key, ifExists, maxWait, groupKey, at, ...others }: EnqueueOptions): string {
+  return JSON.stringify({
+    ...others,
+    job: job.taskName,
+    at: at?.toISOString(),
+    delay: toText(delay && notNegative(delay)),
+    expires: typeof expires === "object" ? expires.toISOString() : toText(expires),
+    key: key?.toString(),
+    if_exists: ifExists,
+    max_wait: toText(maxWait),
+    group_key: groupKey?.toString(),
+  });
 }
 
 function* splitIntoBatches(documents: string[]): Generator<string[]> {
   let batch: string[] = [];
   let bytes = 0;
   for (const document of documents) {
+    const size = Buffer.byteLength(document);
+    if (batch.length === BATCH_CALLS_MAX || (bytes > 0 && bytes + size > BATCH_BYTES_MAX)) {
+      yield batch;
+      [batch, bytes] = [[], 0];
+    }
     batch.push(document);
-    bytes += Buffer.byteLength(document);
-    if (batch.length < BATCH_TASKS_MAX && bytes < BATCH_BYTES_MAX) continue;
-    yield batch;
-    [batch, bytes] = [[], 0];
+    bytes += size;
   }
   if (batch.length > 0) yield batch;
 }

@@ -12,7 +12,7 @@ import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./
 
 /** The host name in node certificates. It is the same for all nodes, regardless of their addresses. */
 const CLUSTER_NAME = "sched.internal";
-/** Maximum size of a response. It is enough for 2,000 attempts with the largest payloads and inputs. */
+/** Maximum size of a response. It is below the length of the longest string in Node.js. */
 const ANSWER_BYTES_MAX = 400 * 1024 * 1024;
 /**
  * Maximum number of concurrent TLS handshakes. Handshakes are expensive for a node, so a burst of calls completes sooner if the calls reuse

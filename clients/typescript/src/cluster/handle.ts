@@ -1,5 +1,5 @@
 import { setTimeout as sleep } from "node:timers/promises";
-import type { RunDetails, TaskDetails } from "../api.js";
+import type { RunDetails } from "../api.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "../errors.js";
 import type { Handle } from "../handle.js";
@@ -27,7 +27,7 @@ export class ClusterHandle implements Handle<unknown> {
   constructor(
     transport: Transport,
     job: AnyJob,
-    readonly id: number,
+    readonly id: string,
   ) {
     this.#transport = transport;
     this.#job = job;
@@ -37,56 +37,44 @@ export class ClusterHandle implements Handle<unknown> {
     checkOptions("result", options, ["timeout"]);
     const { timeout } = options;
     const timeoutMs = timeout === undefined ? Infinity : toMilliseconds("timeout", timeout);
-    const subject = `${this.#job.name} (task ${this.id})`;
-    const ended = await within(timeoutMs + LAST_ANSWER_MS, this.#waitForRun(now() + timeoutMs));
+    const subject = `${this.#job.name} (run ${this.id})`;
+    const ended = await within(timeoutMs + LAST_ANSWER_MS, this.#waitForEnd(now() + timeoutMs));
     if (!ended) throw new ResultTimeout(`${subject} has not ended within ${timeoutMs} ms; \`schedcli explain ${this.id}\` says why`);
     if (ended.state === "TERMINATED") throw new JobCancelled(`${subject} was cancelled`);
-    if (!("run" in ended)) throw new JobFailed(`${subject} has ended without a run; see \`schedcli explain ${this.id}\``);
     if (ended.state !== "FINISHED") throw new JobFailed(`${subject} has failed: ${ended.reason}`);
     return this.#job.decodeResult(ended.result);
   }
 
-  /**
-   * Waits for the task's last run to end, and returns that run. If the task ends without any run, this returns the task. Waiting for the
-   * task alone is not enough, because a dequeued task ends before its run does.
-   */
-  async #waitForRun(until: number): Promise<RunDetails | TaskDetails | undefined> {
-    const task = await this.#waitForEnd<TaskDetails>(`/tasks/${this.id}`, until);
-    return task?.runs_created ? this.#waitForEnd<RunDetails>(`/runs/${this.id}:${task.runs_created}`, until) : task;
-  }
-
-  async #waitForEnd<Subject extends RunDetails | TaskDetails>(path: string, until: number): Promise<Subject | undefined> {
+  async #waitForEnd(until: number): Promise<RunDetails | undefined> {
     do {
       const waitMs = Math.max(0, Math.min(until - now(), WAIT_MS_MAX));
-      const subject = await this.#read<Subject>(`${path}?wait=${waitMs}ms`, waitMs).catch((error: unknown) => {
+      const run = await this.#read(waitMs).catch((error: unknown) => {
         if (!(error instanceof Unreachable) || now() + OUTAGE_PAUSE_MS >= until) throw error;
         return sleep(OUTAGE_PAUSE_MS, undefined);
       });
-      if (subject && hasEnded(subject)) return subject;
+      if (run && hasEnded(run)) return run;
     } while (now() < until);
     return undefined;
   }
 
-  /**
-   * Reads a task or run. Throws if the task belongs to another job, so that a user-supplied id cannot be used to read or cancel unrelated
-   * work.
-   */
-  async #read<Subject extends RunDetails | TaskDetails>(path: string, waitMs?: number): Promise<Subject> {
-    const subject = await this.#transport.call<Subject>({ method: "GET", path }, { waitMs });
-    const { document } = subject as { document?: { action?: { payload?: { job?: unknown } } } };
-    if ("run" in subject || document?.action?.payload?.job === this.#job.name) return subject;
-    throw new Refused({ status: 404, code: "not_found", title: "Not Found", detail: `task ${this.id} is not a call of ${this.#job.name}` });
+  /** Reads the run. Throws if it belongs to another job, so that a user-supplied id cannot be used to read or cancel unrelated work. */
+  async #read(waitMs?: number): Promise<RunDetails> {
+    const run = await this.#transport.call<RunDetails>({ method: "GET", path: `/runs/${this.id}?wait=${waitMs ?? 0}ms` }, { waitMs });
+    if (run.name === this.#job.taskName) return run;
+    throw new Refused({ status: 404, code: "not_found", title: "Not Found", detail: `run ${this.id} is not a call of ${this.#job.name}` });
   }
 
   async cancel(): Promise<void> {
-    const path = `/tasks/${this.id}`;
-    // Leave an ended task alone: a dequeue would change its state to TERMINATED.
-    if (hasEnded(await this.#read(path))) return;
-    await this.#transport.call({ method: "DELETE", path: `${path}?kill=true` });
+    // Leave an ended call alone: a cancel would dismiss its failure.
+    if (hasEnded(await this.#read())) return;
+    await this.#transport.call({ method: "POST", path: `/runs/${this.id}/cancel` }).catch((error: unknown) => {
+      // Status 409 means that the call has ended meanwhile.
+      if (!(error instanceof Refused && error.problem.status === 409)) throw error;
+    });
   }
 }
 
-function hasEnded({ state }: RunDetails | TaskDetails): boolean {
+function hasEnded({ state }: RunDetails): boolean {
   return state === "FINISHED" || state === "FAILED" || state === "TERMINATED" || state === "LOST";
 }
 

@@ -41,15 +41,11 @@ export interface TransportOptions {
   deadlineMs: number;
 }
 
-interface CallOptions<T> {
+interface CallOptions {
   /** Time for which the node is asked to wait before it responds. */
   waitMs?: number;
   /** Timeout for the first try at each node. */
   tryMs?: number;
-  /**
-   * Inspects each successful response, and throws if the body contains a rejection. For example, a batch response can reject single tasks.
-   */
-  check?: (answer: T) => void;
 }
 
 /** Whether the same request may succeed at another node, or later. */
@@ -90,15 +86,17 @@ export class Transport {
     return this.#addresses.length;
   }
 
-  /** Appends a query string to `path`. The query contains `parameters` and, if configured, the namespace for new tasks. */
+  get namespace(): string {
+    return (this.#options.namespace ?? process.env.SCHED_NAMESPACE) || "default";
+  }
+
+  /** Appends a query string with `parameters` and the namespace to `path`. */
   inNamespace(path: string, parameters: Record<string, string> = {}): string {
-    const namespace = this.#options.namespace ?? process.env.SCHED_NAMESPACE;
-    const query = String(new URLSearchParams(namespace ? { ...parameters, namespace } : parameters));
-    return query ? `${path}?${query}` : path;
+    return `${path}?${new URLSearchParams({ ...parameters, namespace: this.namespace })}`;
   }
 
   /** Retries a request until it succeeds, is rejected permanently, or reaches the deadline. */
-  call<T>(request: Request, options: CallOptions<T> = {}): Promise<T> {
+  call<T>(request: Request, options: CallOptions = {}): Promise<T> {
     if ((this.#calledAt = now()) < this.#brokenUntil) {
       const nodes = this.#addresses.join(", ");
       return Promise.reject(new Unreachable(`not sent: the cluster at ${nodes} has not answered since an earlier call failed`));
@@ -111,13 +109,12 @@ export class Transport {
     return this.#shortCalls.run(() => this.#repeat({ ...request, idempotencyKey }, options, until));
   }
 
-  async #repeat<T>(request: Request, { waitMs = 0, tryMs = TRY_MS, check }: CallOptions<T>, until: number): Promise<T> {
+  async #repeat<T>(request: Request, { waitMs = 0, tryMs = TRY_MS }: CallOptions, until: number): Promise<T> {
     const errors = new Map<string, Error>();
     for (let tries = 1; now() < until; tries++) {
       const address = this.#current;
       try {
         const answer = await this.send<T>(request, waitMs + tryMs * Math.ceil(tries / this.#addresses.length), until);
-        check?.(answer);
         this.#budget.recordAnswer();
         return answer;
       } catch (error) {

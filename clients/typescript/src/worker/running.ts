@@ -2,12 +2,13 @@
 
 import type { ChildProcess } from "node:child_process";
 import { realpathSync } from "node:fs";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { inspect } from "node:util";
 import { type Assignment, isExclusive } from "../api.js";
 import { AttemptContext } from "../context.js";
 import { now } from "../duration.js";
 import { GiveUp, Snooze, Stopped } from "../errors.js";
+import { UnfitArguments } from "../values.js";
 import { Children } from "./children.js";
 import { isGarbage } from "./garbage.js";
 import { TAIL_BYTES_MAX } from "./output.js";
@@ -24,6 +25,9 @@ const SAME_PROGRESS_MS = 50;
  * shortest lease expires.
  */
 const KILL_DELAY_MS = 1500;
+/** A line of a stack trace, with the function if it has a name, the file and the line number. */
+const FRAME = /^ +at (?:async )?(?:(.+?) \()?(.+):(\d+):\d+\)?$/gm;
+const LIBRARY_FOLDER = join(__dirname, "../");
 
 export class RunningAttempt implements Scope {
   readonly context: AttemptContext;
@@ -145,15 +149,29 @@ export class RunningAttempt implements Scope {
  * would crowd out the useful lines.
  */
 export function formatError(error: unknown): string {
-  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "../")) || /[ (]node:/.test(line));
+  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(LIBRARY_FOLDER) || /[ (]node:/.test(line));
   const lines = inspect(error).split("\n");
   return lines.filter((line) => !isForeign(line)).join("\n");
 }
 
 function describeError(error: unknown): Omit<Ending, "attempt"> {
   if (error instanceof Snooze) return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
-  if (error instanceof GiveUp) return { outcome: "failed", retry: false, reason: shorten(error.message) };
-  return { outcome: "failed", reason: shorten(error instanceof Error ? String(error) : inspect(error)) };
+  if (error instanceof UnfitArguments) return { outcome: "unfit", reason: shorten(String(error)) };
+  const reason = error instanceof Error ? `${describeCause(error)}: ${error.message}` : `thrown ${typeof error}: ${inspect(error)}`;
+  return { outcome: "failed", retry: error instanceof GiveUp ? false : undefined, reason: shorten(reason) };
+}
+
+/**
+ * Returns the type of an error and the innermost place in the application's own code, such as `TypeError in charge (shop.js:42)`. The
+ * cluster groups failed calls by this text.
+ */
+function describeCause(error: Error): string {
+  // A subclass inherits the name "Error" unless it sets its own.
+  const type = (error.name === "Error" && error.constructor.name) || error.name;
+  for (const [, name = "<anonymous>", file = "", line] of String(error.stack).matchAll(FRAME)) {
+    if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file)) return `${type} in ${name} (${basename(file)}:${line})`;
+  }
+  return type;
 }
 
 /**

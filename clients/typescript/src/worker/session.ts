@@ -9,8 +9,8 @@ import { now } from "../duration.js";
 import { Refused } from "../errors.js";
 import { HeldAttempt, type StopCause } from "./held.js";
 import { OutputTail } from "./output.js";
-import { syncPeriodicTasks, versionOf } from "./periodic.js";
 import { killAll, markOf } from "./processes.js";
+import { Publisher } from "./publisher.js";
 import {
   CONTACT_MS,
   type Ending,
@@ -70,6 +70,7 @@ class Session {
   readonly #port: MessagePort;
   readonly #transport: Transport;
   readonly #shared: SharedState;
+  readonly #publisher = new Publisher();
   readonly #identity: Pick<PollRequest, "worker" | "instance" | "queues" | "labels">;
 
   readonly #held = new Map<string, HeldAttempt>();
@@ -107,7 +108,7 @@ class Session {
     this.#prefetch = options.prefetch ?? 0;
     this.#transport = new Transport(options.transport);
     this.#shared = new SharedState(options.memory);
-    const labels = { ...options.labels, app: options.app, "app-version": versionOf(options.periodicTasks) };
+    const labels = { ...options.labels, app: options.app, "app-namespace": this.#transport.namespace, "app-version": options.version };
     this.#identity = { worker: options.name, instance: randomBytes(16).toString("hex"), queues: options.queues, labels };
   }
 
@@ -140,6 +141,11 @@ class Session {
 
   get #slots(): number {
     return this.#drain || this.#isBlocked ? 0 : this.#options.slots - this.#abandoned.size;
+  }
+
+  /** Whether polls have failed for a while. `hasContact` alone does not tell, because it lapses briefly at the end of each idle poll. */
+  get #isCutOff(): boolean {
+    return this.#failures > 0 && !this.#shared.hasContact;
   }
 
   #pollSoon(): void {
@@ -228,8 +234,10 @@ class Session {
       else if (!this.#ended.has(attempt)) this.#end({ attempt, outcome: "refused" });
     }
     const offers = answer.start.flatMap((assignment) => this.#accept(assignment) ?? []);
+    for (const held of answer.recall.map((attempt) => this.#held.get(attempt))) if (held) this.#refuse(held);
     for (const attempt of answer.recorded) this.#ended.delete(attempt);
     this.#outputWanted = new Set(answer.send_output);
+    if (this.#isCutOff) this.#publisher.wake();
     // Update `contactAt` only after handling the stop requests above, because the update allows waiting attempts to start. Then send the
     // list of offers even if it is empty, to make the application's thread check its waiting attempts.
     this.#shared.contactAt = sentAt;
@@ -238,15 +246,15 @@ class Session {
     if (!this.#hasConnected || this.#warnedAt !== undefined) {
       warn(`worker ${this.#options.name} is connected, and serves ${this.#options.queues.join(", ")}`);
     }
-    if (!this.#hasConnected) void this.#syncPeriodicTasks();
+    if (!this.#hasConnected) void this.#publish();
     this.#hasConnected = true;
     this.#warnedAt = undefined;
     this.#failures = 0;
     this.#refusers.clear();
   }
 
-  async #syncPeriodicTasks(): Promise<void> {
-    const problem = await syncPeriodicTasks(this.#transport, this.#options.app, this.#options.periodicTasks, () => !this.#drain);
+  async #publish(): Promise<void> {
+    const problem = await this.#publisher.run(this.#transport, this.#options, () => !this.#drain);
     if (problem) this.#beginDrain(problem);
   }
 
@@ -341,7 +349,7 @@ class Session {
    * drain, because exiting would lose any results that the cluster has not yet recorded.
    */
   #replaceIfObstructed(time: number): void {
-    if (!this.#shared.hasContact || !this.#isObstructed()) this.#unobstructedAt = time;
+    if (this.#isCutOff || !this.#isObstructed()) this.#unobstructedAt = time;
     if (!this.#drain && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
       warn(`worker ${this.#options.name} exits, because stuck handlers hold up its work; a service manager must start it again`);
       this.#isReplacing = true;

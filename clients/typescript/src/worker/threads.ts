@@ -30,7 +30,9 @@ const TICKETS_MAX = 4096;
 export interface SessionOptions {
   transport: TransportOptions;
   app: string;
-  periodicTasks: TaskDocument[];
+  /** Hash of the jobs' options, handlers and schemas. */
+  version: string;
+  jobs: TaskDocument[];
   name: string;
   queues: string[];
   labels: Record<string, string>;

@@ -1,6 +1,6 @@
 // The part of a worker that runs handlers. A worker uses two threads (see `threads.ts`), and this part runs in the application's thread.
 
-import { randomBytes } from "node:crypto";
+import { createHash, randomBytes } from "node:crypto";
 import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
 import { join } from "node:path";
@@ -8,19 +8,15 @@ import { Worker as Thread } from "node:worker_threads";
 import type { TransportOptions } from "../cluster/transport.js";
 import type { AttemptContext } from "../context.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
-import { GiveUp, Refused, SchedError, Snooze } from "../errors.js";
+import { Refused, SchedError } from "../errors.js";
 import type { JobOwner } from "../job.js";
 import { checkInteger, checkOptions } from "../options.js";
+import { describeSchema } from "../values.js";
 import { formatError, RunningAttempt } from "./running.js";
 import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
 import { stopOnSignals } from "./signals.js";
 import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
 
-/**
- * How long a job is postponed if this worker has no handler for it. During a deployment, the delay gives a newer worker that has the
- * handler time to start.
- */
-const UNKNOWN_JOB_DELAY = "5s";
 /**
  * Exit code of a worker that needs to be restarted (`EX_TEMPFAIL` in `sysexits.h`). It is not 0, so that systemd's `Restart=on-failure`
  * starts a new worker.
@@ -58,7 +54,7 @@ export interface WorkerOptions {
 /** Runs the jobs of an application. Use `app.work` to start a worker. */
 export class Worker {
   readonly name: string;
-  /** Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token or periodic jobs. */
+  /** Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token or jobs. */
   readonly done: Promise<void>;
   readonly #app: JobOwner;
   readonly #slots: number;
@@ -67,6 +63,8 @@ export class Worker {
   readonly #thread: Thread;
   readonly #running = new Map<string, RunningAttempt>();
   readonly #turnHook = createTurnHook((scope) => (this.#shared.activeTicket = scope?.ticket ?? 0));
+  /** The time at which each job last got a slot. */
+  readonly #lastTurns = new Map<string | null | undefined, number>();
   #offers: Offer[] = [];
   #returned: RunningAttempt[] = [];
 
@@ -156,11 +154,20 @@ export class Worker {
   #advance(): void {
     this.#reportReturned();
     while (this.#running.size < this.#slots && this.#shared.hasContact) {
-      const index = this.#offers.findIndex((offer) => !this.#hasEarlierAttempt(offer));
-      if (index < 0) return;
-      const offer = this.#offers.splice(index, 1)[0]!;
+      const offer = this.#takeNextOffer();
+      if (!offer) return;
       if (this.#shared.take(offer.ticket)) void this.#runAttempt(offer);
     }
+  }
+
+  /** Removes the first offer of the job that has waited longest for its turn, so that a prefetched backlog delays no other job. */
+  #takeNextOffer(): Offer | undefined {
+    const lastTurn = ({ assignment }: Offer) => this.#lastTurns.get(assignment.name) ?? 0;
+    let next: Offer | undefined;
+    for (const offer of this.#offers) if ((!next || lastTurn(offer) < lastTurn(next)) && !this.#hasEarlierAttempt(offer)) next = offer;
+    if (!next) return undefined;
+    this.#lastTurns.set(next.assignment.name, performance.now());
+    return this.#offers.splice(this.#offers.indexOf(next), 1)[0];
   }
 
   #hasEarlierAttempt({ assignment: { run, attempt_number } }: Offer): boolean {
@@ -187,11 +194,11 @@ export class Worker {
   }
 
   #execute(context: AttemptContext): Promise<string | undefined> {
-    const { job: name, args } = (context.assignment.payload ?? {}) as { job?: unknown; args?: unknown };
-    if (typeof name !== "string") throw new GiveUp('the payload names no job; expected {"job": NAME, "args": …}');
-    const job = this.#app.jobs.get(name);
-    if (!job) throw new Snooze(UNKNOWN_JOB_DELAY, `worker ${this.name} does not know the job "${name}"`);
-    return job.execute(args, context);
+    const { name, payload, payload_base64: encoded } = context.assignment;
+    const job = this.#app.jobs.get(name?.slice(this.#app.name.length + 1) ?? "");
+    if (!job) throw new SchedError(`worker ${this.name} has not published the job "${name}"`);
+    // The node sends JSON as Base64 if some parsers would reject it, for example because of its depth.
+    return job.execute(encoded ? JSON.parse(Buffer.from(encoded, "base64").toString()) : payload, context);
   }
 }
 
@@ -214,9 +221,11 @@ function readOptions(app: JobOwner, options: WorkerOptions): Omit<SessionOptions
   if (app.jobs.size === 0) throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
   // Sort the jobs, so that the application's version hash does not depend on the order of its imports.
   const jobs = [...app.jobs.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
+  const definitions = jobs.map((job) => [job.toTask(), String(job.handler), describeSchema(job.options.args)]);
   return {
     app: app.name,
-    periodicTasks: jobs.flatMap((job) => job.toPeriodicTask() ?? []),
+    version: createHash("sha256").update(JSON.stringify(definitions)).digest("hex").slice(0, 16),
+    jobs: jobs.map((job) => job.toTask()),
     name: options.name ?? `${hostname()}-${randomBytes(4).toString("hex")}`,
     queues: [...new Set(options.queues ?? jobs.map((job) => job.queue))],
     labels,
