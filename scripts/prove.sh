@@ -52,6 +52,7 @@ prove deploy alone --test deploy
 # Outages of two minutes and leases of five. These tests mostly wait, so they run side by side.
 DEFAULT_LEASES=1 prove leases built test --test failover leases:: -- --nocapture --test-threads 4
 TARGET_DIR=$PWD/target/$PROFILE prove herd .tools/python/bin/python -m pytest -qs clients/conformance/herd.py
+TARGET_DIR=$PWD/target/$PROFILE prove bad-day .tools/python/bin/python -m pytest -q clients/conformance/test_bad_day.py
 prove polls built test --test failover polls:: -- --nocapture
 TARGET_DIR=target/$PROFILE prove systemd tests/systemd/run.sh
 TARGET_DIR=target/$PROFILE prove import tests/import/run.sh
