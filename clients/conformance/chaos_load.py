@@ -32,7 +32,7 @@ def run_load(language: str, folder: Path, rng: random.Random, stack: ExitStack) 
 
     log = stack.enter_context(open(folder / "workers.log", "w"))
     client = stack.enter_context(Client([*LIBRARIES[language], "client"], environment(), stdout=PIPE))
-    workers, calls = {prefetch: start_worker(prefetch) for prefetch in (0, 8)}, dict[int, str]()
+    workers, calls = {prefetch: start_worker(prefetch) for prefetch in (0, 8)}, dict[str, str]()
     kill_at = time.monotonic() + rng.uniform(0, KILL_INTERVAL)
     while not select.select([sys.stdin], [], [], rng.expovariate(1 / CALL_INTERVAL))[0]:
         if time.monotonic() > kill_at:
@@ -45,12 +45,12 @@ def run_load(language: str, folder: Path, rng: random.Random, stack: ExitStack) 
             calls.setdefault(client.enqueue(job, {"tag": tag}, **options), "" if job == "span" else tag)
 
     wrongs, results, until = [], [], time.monotonic() + END_TIMEOUT
-    for task, tag in calls.items():
+    for call, tag in calls.items():
         try:
-            results.append(client.result(task, max(0, until - time.monotonic())))
-            wrongs += [f"task {task} has the result {results[-1]}, not {tag}"] if tag and results[-1] != tag else []
+            results.append(client.result(call, max(0, until - time.monotonic())))
+            wrongs += [f"run {call} has the result {results[-1]}, not {tag}"] if tag and results[-1] != tag else []
         except DriverError as error:
-            wrongs.append(f"task {task}: {error}")
+            wrongs.append(f"run {call}: {error}")
     events = [line.split() for line in (folder / "events").read_text().splitlines()]
     wrongs += [f"{tag} has finished and never started" for tag in set(results) - {tag for _, tag in events}]
     wrongs += [f"a worker has exited with {code}" for worker in workers.values() if (code := worker.popen.poll()) is not None]

@@ -83,11 +83,11 @@ class Client(Process):
             raise DriverError(f"{answer['error']}: {answer['message']}")
         return answer["value"]
 
-    def enqueue(self, job: str, args: dict[str, Any] | None = None, **options: Any) -> int:
-        return int(self.call("enqueue", job=job, args=args or {}, options=options))
+    def enqueue(self, job: str, args: dict[str, Any] | None = None, **options: Any) -> str:
+        return str(self.call("enqueue", job=job, args=args or {}, options=options))
 
-    def result(self, task: int, timeout: float = SOON) -> Any:
-        return self.call("result", id=task, timeout=timeout)
+    def result(self, call: str, timeout: float = SOON) -> Any:
+        return self.call("result", id=call, timeout=timeout)
 
 
 class Application:
@@ -100,6 +100,7 @@ class Application:
         self.name = f"app{uuid.uuid4().hex[:8]}"
         self.token = cluster.create_token(self.name, "app")
         self._processes: list[Process] = []
+        self._policies: dict[str, Any] = {}
         self._keepers: list[threading.Thread] = []
         self._closed = threading.Event()
         (folder / "events").touch()
@@ -148,16 +149,35 @@ class Application:
     def client(self) -> Client:
         return self.start_client()
 
-    def submit(self, job: str, args: Any = None, **policy: Any) -> int:
-        """Enqueues a call without a library."""
-        action = {"queue": self.name, "payload": {"job": job, "args": args or {}}, "progress_timeout": policy.pop("progress_timeout", None)}
-        return int(self.cluster.api("POST", "/tasks", {"action": action, "policy": policy})["id"])
+    def submit(self, job: str, args: Any = None, **policy: Any) -> str:
+        """Enqueues a call without a library, and returns its run. Policies that a call cannot have are set for its job, and stay."""
+        if self.language == "shell":
+            # This worker publishes no jobs, so it gets a task in its queue.
+            action = {"queue": self.name, "payload": {"job": job, "args": args or {}}}
+            return f"{self.cluster.api('POST', '/tasks', {'action': action, 'policy': policy})['id']}:1"
+        options = {name: policy.pop(name) for name in ("delay", "priority", "tries") if name in policy}
+        if policy:
+            self.update(job, **policy)
+        return str(self.cluster.api("POST", "/calls", [{"job": f"{self.name}.{job}", "args": args or {}, **options}])["runs"][0])
 
-    def hold(self, tag: str, **policy: Any) -> int:
+    def update(self, job: str, **policy: Any) -> None:
+        """Sets policies of a job, as an operator does."""
+        if job not in self._policies:
+            # A call creates the job, in case no worker has published it yet.
+            self.cluster.api("POST", f"/runs/{self.submit(job, delay='1h')}/cancel")
+        if self._policies.get(job) != policy:
+            self.cluster.api("PATCH", f"/tasks/{self.name}.{job}", {"policy": policy})
+            self._policies[job] = policy
+
+    def job(self, name: str) -> Any:
+        """Returns the counters of a job's calls and workers."""
+        return self.cluster.api("GET", f"/tasks/{self.name}.{name}")["job"]
+
+    def hold(self, tag: str, **policy: Any) -> str:
         """Submits the job `hold`, and waits for its start."""
-        task = self.submit("hold", {"tag": tag}, **policy)
+        call = self.submit("hold", {"tag": tag}, **policy)
         self.wait_for_event(f"start {tag}")
-        return task
+        return call
 
     def release(self, tag: str) -> None:
         (self.folder / tag).touch()
@@ -168,13 +188,13 @@ class Application:
     def wait_for_event(self, event: str, times: int = 1) -> None:
         eventually(f"{event}, {times} times", lambda: self.events().count(event) >= times)
 
-    def run(self, task: int) -> Any:
-        return self.cluster.api("GET", f"/runs/{task}:1")
+    def run(self, call: str) -> Any:
+        return self.cluster.api("GET", f"/runs/{call}")
 
-    def wait_for_end(self, task: int, state: str = "FINISHED", limit: float = SOON) -> Any:
-        """Returns the run of a task, which must end in this state."""
-        eventually(f"the end of task {task}", lambda: self.cluster.api("GET", f"/tasks/{task}?wait=10s")["ended_at"], limit)
-        run = self.cluster.api("GET", f"/runs/{task}:1?wait=10s")
+    def wait_for_end(self, call: str, state: str = "FINISHED", limit: float = SOON) -> Any:
+        """Returns a run, which must end in this state."""
+        path = f"/runs/{call}?wait=10s"
+        run = eventually(f"the end of run {call}", lambda: (run := self.cluster.api("GET", path))["ended_at"] and run, limit)
         assert run["state"] == state, run
         return run
 

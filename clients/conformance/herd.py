@@ -80,7 +80,7 @@ def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(app: A
             print(f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s")
         assert sum(crowd.receive() for crowd in crowds) == total
         app.release("long")
-        assert {app.wait_for_end(task)["attempts"] for task in held} == {1}
+        assert {app.wait_for_end(call)["attempts"] for call in held} == {1}
 
 
 def test_cluster_recovers_while_new_callers_keep_arriving(app: Application, three: Cluster) -> None:

@@ -13,11 +13,11 @@ def test_enqueue_takes_effect_once_when_answers_are_lost(app: Application, proxy
     faults = itertools.cycle([Fault.DROP_ANSWER, Fault.DROP_REQUEST, Fault.REPEAT])
     proxy.choose_fault = lambda _: next(faults)
     client = app.start_client(proxy.address)
-    tasks = [client.enqueue("mark", {"tag": "a"}), client.enqueue("mark", {"tag": "b"}, delay="1ms")]
-    tasks += client.call("enqueue_many", job="mark", args=[{"tag": "c"}, {"tag": "d"}])
+    calls = [client.enqueue("mark", {"tag": "a"}), client.enqueue("mark", {"tag": "b"}, delay="1ms")]
+    calls += client.call("enqueue_many", job="mark", args=[{"tag": "c"}, {"tag": "d"}])
     app.start_worker()
-    assert [client.result(task) for task in tasks] == list("abcd")
-    assert sorted(run["task"] for run in app.cluster.api("GET", f"/runs?queue={app.name}")["runs"]) == sorted(tasks)
+    assert [client.result(call) for call in calls] == list("abcd")
+    assert sorted(run["run"] for run in app.cluster.api("GET", f"/tasks/{app.name}.mark/runs")["runs"]) == sorted(calls)
 
 
 def test_killed_leader_interrupts_neither_handlers_nor_calls(app: Application, three: Cluster) -> None:
@@ -56,18 +56,18 @@ def test_time_limit_fails_a_handler_that_blocks(app: Application) -> None:
     assert run["attempts"] == 1 and "time limit" in run["reason"]
 
 
-def prefetch(app: Application, proxy: FaultProxy, tag: str) -> int:
+def prefetch(app: Application, proxy: FaultProxy, tag: str) -> str:
     """Submits a job, and waits until the worker lists it."""
-    task = app.submit("mark", {"tag": tag})
-    eventually("the worker holds it", lambda: any(f"'{task}:1@" in str(request.body) for request in proxy.requests))
-    return task
+    call = app.submit("mark", {"tag": tag})
+    eventually("the worker holds it", lambda: any(f"'{call}@" in str(request.body) for request in proxy.requests))
+    return call
 
 
 def test_prefetched_job_starts_neither_after_its_cancel_nor_without_contact(app: Application, proxy: FaultProxy) -> None:
     app.start_worker(proxy.address, prefetch=2)
     app.hold("a", group=f"{app.name}:1")
     cancelled, waiting = prefetch(app, proxy, "cancelled"), prefetch(app, proxy, "waiting")
-    app.cluster.api("POST", f"/runs/{cancelled}:1/cancel")
+    app.cluster.api("POST", f"/runs/{cancelled}/cancel")
     app.wait_for_end(cancelled, "TERMINATED")
     proxy.choose_fault = lambda _: Fault.SILENCE
     eventually("the lease ends", lambda: app.run(waiting)["state"] == "PENDING")
@@ -77,6 +77,7 @@ def test_prefetched_job_starts_neither_after_its_cancel_nor_without_contact(app:
 def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_ones(app: Application, proxy: FaultProxy) -> None:
     for _ in range(6):
         app.client.call("enqueue_many", job="mark", args=[{"tag": "quick"}] * 100)
+    app.update("hold", priority=-1)
     app.client.call("enqueue_many", job="hold", args=[{"tag": "slow"}] * 80)
     app.start_worker(proxy.address, slots=40)
     app.wait_for_event("start slow")
@@ -101,11 +102,11 @@ def test_sigterm_finishes_running_jobs_and_gives_back_the_others(app: Applicatio
 
 def test_job_that_outlasts_the_grace_moves_without_using_a_try(app: Application) -> None:
     worker = app.start_worker(grace=0.2)
-    task = app.hold("a", tries=1, lease="5m")
+    call = app.hold("a", tries=1, lease="5m")
     worker.stop()
     app.release("a")
     app.start_worker()
-    assert app.wait_for_end(task)["losses"] == 0
+    assert app.wait_for_end(call)["losses"] == 0
     assert app.events() == ["start a", "stop a", "start a"]
 
 

@@ -1,5 +1,6 @@
 """What a job library adds to the protocol."""
 
+import json
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -20,9 +21,11 @@ def test_every_library_calls_the_jobs_of_this_one_and_shares_its_keys(app: Appli
         assert client.result(client.enqueue("add", {"a": 1, "b": 2})) == 3
         for value in (None, "null", [0.1 + 0.2, 1.0715660391465826e-75, 2**53 - 1], {"😀": "\0"}):
             assert client.result(client.enqueue("echo", {"value": value})) == value
-    (task,) = {client.enqueue("mark", {"tag": "a"}, key="é, 5%:42", delay="1h") for client in clients}
-    found = app.cluster.api("GET", f"/tasks/{task}")
-    assert (found["name"], found["labels"]["job"]) == (f"{app.name}:mark[é%2C 5%25:42]", "mark")
+        unsorted = {"name": 1, "city": {"z": 1, "a": 2}, "age": 3}
+        assert json.dumps(client.result(client.enqueue("echo", {"value": unsorted}))) == json.dumps(unsorted)
+    (call,) = {client.enqueue("mark", {"tag": "a"}, key="é, 5%:42", delay="1h") for client in clients}
+    found = app.run(call)
+    assert (found["name"], found["call"]["key"]) == (f"{app.name}.mark", "é, 5%:42")
 
 
 def test_wrong_argument_is_named_and_nothing_is_sent(app: Application, proxy: FaultProxy) -> None:
@@ -32,24 +35,34 @@ def test_wrong_argument_is_named_and_nothing_is_sent(app: Application, proxy: Fa
             client.enqueue("flaky", args)
         with pytest.raises(DriverError, match=r"(?s)^arguments: .*failures"):
             client.call("enqueue_many", job="flaky", args=[{"tag": "b", "failures": 0}, args])
+    with pytest.raises(DriverError, match=r"(?s)^arguments: .*1 MiB"):
+        client.call("enqueue_many", job="echo", args=[{"value": 1}, {"value": "é" * 2**19}])
     assert proxy.requests == []
+
+
+def test_arguments_and_results_of_almost_a_mebibyte_arrive(app: Application) -> None:
+    # Together they exceed what a node accepts in one request.
+    values = [letter * (2**20 - 20) for letter in "abcde"]
+    calls = app.client.call("enqueue_many", job="echo", args=[{"value": value} for value in values])
+    app.start_worker(prefetch=5)
+    assert all(app.client.result(call) == value for call, value in zip(calls, values, strict=True))
 
 
 def test_enqueue_many_splits_what_exceeds_a_request(app: Application) -> None:
     values = [*range(1001), *["é" * 30_000] * 72]
-    tasks = app.client.call("enqueue_many", job="echo", args=[{"value": value} for value in values])
-    assert len(set(tasks)) == len(values)
+    calls = app.client.call("enqueue_many", job="echo", args=[{"value": value} for value in values])
+    assert len(set(calls)) == len(values)
     for index in (0, 499, 500, 1000, -1):
-        assert app.cluster.api("GET", f"/tasks/{tasks[index]}")["document"]["action"]["payload"]["args"] == {"value": values[index]}
+        assert app.run(calls[index])["args"] == {"value": values[index]}
     assert app.client.call("enqueue_many", job="echo", args=[]) == []
 
 
 def test_exception_uses_a_try_and_snooze_does_not(app: Application) -> None:
     app.start_worker()
     # With a key, because a retry is no duplicate of itself.
-    task = app.client.enqueue("flaky", {"tag": "a", "failures": 2}, key="a")
-    assert app.client.result(task) == 3
-    first, second, third = sorted(seconds(attempt["assigned_at"]) for attempt in app.run(task)["attempt_list"])
+    call = app.client.enqueue("flaky", {"tag": "a", "failures": 2}, key="a")
+    assert app.client.result(call) == 3
+    first, second, third = sorted(seconds(attempt["assigned_at"]) for attempt in app.run(call)["attempt_list"])
     assert second - first >= 0.199 and third - second >= 0.399
     with pytest.raises(DriverError, match=r"(?s)^failed: .*try 3 failed"):
         app.client.result(app.client.enqueue("flaky", {"tag": "b", "failures": 3}))
@@ -58,22 +71,18 @@ def test_exception_uses_a_try_and_snooze_does_not(app: Application) -> None:
 
 def test_hopeless_calls_fail_without_another_try(app: Application) -> None:
     app.start_worker()
-    for task, reason in (
-        (app.client.enqueue("give_up"), "no such customer"),
-        (app.submit("flaky", {"tag": "a", "failures": "many"}, tries=3), "failures"),
-    ):
-        run = app.wait_for_end(task, "FAILED")
-        assert run["attempts"] == 1 and reason in run["reason"]
+    run = app.wait_for_end(app.client.enqueue("give_up"), "FAILED")
+    assert run["attempts"] == 1 and "no such customer" in run["reason"]
 
 
 def test_result_that_cannot_be_stored_fails_only_its_readers(app: Application) -> None:
     app.start_worker()
     for client in [app.start_client(language=language) for language in LIBRARIES]:
-        for task in (client.enqueue("unencodable"), client.enqueue("echo", {"value": list(range(5000))})):
-            run = app.wait_for_end(task)
+        for call in (client.enqueue("unencodable"), client.enqueue("repeat", {"text": "x", "times": 2**20})):
+            run = app.wait_for_end(call)
             assert run["attempts"] == 1 and "not stored" in run["output_tail"]
             with pytest.raises(DriverError, match=r"^unstored: .*result"):
-                client.result(task)
+                client.result(call)
 
 
 def test_negative_delay_means_now(app: Application) -> None:
@@ -83,24 +92,28 @@ def test_negative_delay_means_now(app: Application) -> None:
 
 def test_unknown_job_waits_for_a_newer_worker(app: Application) -> None:
     app.start_worker()
-    task = app.submit("from_next_release")
-    run = eventually("a snooze", lambda: (run := app.run(task))["snoozes"] and run["state"] == "PENDING" and run)
-    assert "from_next_release" in run["reason"]
+    call = app.submit("from_next_release")
+    app.wait_for_end(app.submit("mark", {"tag": "a"}))
+    assert app.run(call)["attempts"] == 0
     # The job must reach a worker of the next release while the old one is still there.
-    app.start_worker()
-    eventually("an attempt on the other worker", lambda: len({attempt["worker"] for attempt in app.run(task)["attempt_list"]}) == 2)
+    app.start_worker(periodic={"from_next_release": {"cron": "@yearly"}})
+    assert app.wait_for_end(call)["attempts"] == 1
 
 
 def test_progress_and_output_of_concurrent_jobs_are_visible_and_apart(app: Application) -> None:
     app.start_worker(slots=2)
-    tasks = {tag: app.hold(tag) for tag in "ab"}
-    progress = eventually("progress", lambda: app.run(tasks["a"])["progress"])
+    calls = {tag: app.hold(tag) for tag in "ab"}
+    progress = eventually("progress", lambda: app.run(calls["a"])["progress"])
     assert (progress["percent"], progress["message"]) == (50, "half way")
-    eventually("output", lambda: app.cluster.api("GET", f"/runs/{tasks['a']}:1/output") == "holding a\n")
-    for tag, task in tasks.items():
+    eventually("output", lambda: app.cluster.api("GET", f"/runs/{calls['a']}/output") == "holding a\n")
+    for tag, call in calls.items():
         app.release(tag)
-        assert app.wait_for_end(task)["output_tail"] == f"holding {tag}\n"
-    assert "progress" in app.wait_for_end(app.hold("c", progress_timeout="2s"), "FAILED")["reason"]
+        assert app.wait_for_end(call)["output_tail"] == f"holding {tag}\n"
+
+
+def test_job_without_progress_fails(app: Application) -> None:
+    app.start_worker(options={"hold": {"progress_timeout": "1s"}})
+    assert "progress" in app.wait_for_end(app.hold("a"), "FAILED")["reason"]
 
 
 def test_handle_cancels_a_job_that_has_not_ended(app: Application) -> None:
@@ -111,23 +124,26 @@ def test_handle_cancels_a_job_that_has_not_ended(app: Application) -> None:
     app.wait_for_event("start a")
     with pytest.raises(DriverError, match=r"^timeout"):
         app.client.result(running, timeout=0.2)
-    for task in (app.client.enqueue("mark", {"tag": "b"}, delay="1h"), app.client.enqueue("mark", {"tag": "c"}), running):
-        app.client.call("cancel", id=task)
+    for call in (app.client.enqueue("mark", {"tag": "b"}, delay="1h"), app.client.enqueue("mark", {"tag": "c"}), running):
+        app.client.call("cancel", id=call)
         with pytest.raises(DriverError, match=r"^cancelled"):
-            app.client.result(task)
+            app.client.result(call)
     app.wait_for_event("stop a")
     assert app.events() == ["start a", "stop a"]
     app.client.call("cancel", id=finished)
     assert app.client.result(finished) == 1
+    app.wait_for_end(failed := app.client.enqueue("give_up"), "FAILED")
+    app.client.call("cancel", id=failed)
+    assert app.job("give_up")["failed"] == 1
 
 
 def test_jobs_start_by_priority_and_then_by_due_time(app: Application) -> None:
     app.client.enqueue("mark", {"tag": "tomorrow"}, at=(datetime.now(UTC) + timedelta(days=1)).isoformat(), priority=100)
     last = app.client.enqueue("mark", {"tag": "low"}, at="2020-01-01T00:00:00Z", priority=-1)
     app.client.enqueue("mark", {"tag": "older"})
-    delayed = app.client.enqueue("mark", {"tag": "delayed"}, delay="100ms")
+    app.client.enqueue("mark", {"tag": "delayed"}, delay="100ms")
     app.client.enqueue("mark", {"tag": "high"}, priority=1)
-    eventually("the delay ends", lambda: app.run(delayed))
+    eventually("the delay ends", lambda: app.job("mark")["scheduled"] == 1)
     app.start_worker()
     app.wait_for_end(last)
     assert app.events() == ["start high", "start older", "start delayed", "start low"]
@@ -147,11 +163,22 @@ def test_debounce_keeps_the_newest_arguments_and_delay(app: Application) -> None
     app.start_worker()
     for hours in (1, 2):
         before = datetime.now(UTC).timestamp()
-        task = app.client.enqueue("mark", {"tag": "old"}, key="k", if_exists="replace", delay=f"{hours}h")
-        assert seconds(app.cluster.api("GET", f"/tasks/{task}")["next_run"]) == pytest.approx(before + 3600 * hours, abs=SOON)
+        call = app.client.enqueue("mark", {"tag": "old"}, key="k", if_exists="replace", delay=f"{hours}h")
+        assert seconds(app.run(call)["scheduled_at"]) == pytest.approx(before + 3600 * hours, abs=SOON)
     app.client.enqueue("mark", {"tag": "newest"}, key="k", if_exists="replace", delay="100ms")
-    assert app.client.result(task) == "newest"
+    assert app.client.result(call) == "newest"
     assert app.events() == ["start newest"]
+
+
+def test_debounce_has_a_longest_wait_and_replaces_a_call_that_waits_for_its_next_try(app: Application) -> None:
+    app.start_worker()
+    (call,) = {app.client.enqueue("mark", {"tag": tag}, key="k", if_exists="replace", delay="1h", max_wait="100ms") for tag in "ab"}
+    assert app.client.result(call) == "b"
+    app.update("flaky", retry_delay="10m")
+    wrong = app.client.enqueue("flaky", {"tag": "wrong", "failures": 3}, key="k")
+    eventually("its first try fails", lambda: app.job("flaky")["scheduled"])
+    assert app.client.result(app.client.enqueue("flaky", {"tag": "right", "failures": 0}, key="k", if_exists="replace")) == 1
+    assert app.wait_for_end(wrong, "TERMINATED")["attempts"] == 1
 
 
 def test_calls_during_a_run_get_one_successor(app: Application) -> None:
@@ -171,14 +198,19 @@ def test_rate_holds_in_every_window_over_all_workers(app: Application) -> None:
         app.start_worker(slots=2, prefetch=4)
     # A job for tomorrow uses nothing of today's rate.
     app.client.enqueue("limited", {"tag": "tomorrow"}, delay="1d")
-    tasks = app.client.call("enqueue_many", job="limited", args=[{"tag": str(tag)} for tag in range(7)])
-    starts = sorted(seconds(app.wait_for_end(task)["assigned_at"]) for task in tasks)
+    calls = app.client.call("enqueue_many", job="limited", args=[{"tag": str(tag)} for tag in range(7)])
+    starts = sorted(seconds(app.wait_for_end(call)["assigned_at"]) for call in calls)
     assert all(round(later - earlier, 3) >= 1 for earlier, later in zip(starts, starts[2:], strict=False)), starts
 
 
 def periodic_tasks(app: Application) -> dict[str, Any]:
-    tasks = app.cluster.api("GET", f"/tasks?label=app={app.name}")["tasks"]
-    return {task["name"].removeprefix(f"{app.name}."): task for task in tasks if not task["ended_at"]}
+    page = app.cluster.api("GET", path := f"/tasks?label=app={app.name}")
+    tasks = page["tasks"]
+    while page["next_cursor"]:
+        tasks += (page := app.cluster.api("GET", f"{path}&cursor={page['next_cursor']}"))["tasks"]
+    # These fields change when workers of another version come and go.
+    ignored = {"job": None, "generation": None}
+    return {task["name"].partition(".")[2]: task | ignored for task in tasks if task["periodic"] and not task["ended_at"]}
 
 
 def test_periodic_jobs_follow_a_deployment_when_the_last_old_worker_has_gone(app: Application, proxy: FaultProxy) -> None:
@@ -193,16 +225,17 @@ def test_periodic_jobs_follow_a_deployment_when_the_last_old_worker_has_gone(app
 
     app.start_worker(proxy.address, periodic=new)
     eventually("the new worker asks", lambda: any(b'"waiting_for":["' in answer for answer in answers))
-    assert periodic_tasks(app).keys() == old.keys()
+    during = periodic_tasks(app)
+    assert during.keys() == old.keys() | new.keys() and during["changed"]["next_run"] == before["changed"]["next_run"]
     for worker in old_workers:
         worker.stop()
-    eventually("the new schedule", lambda: periodic_tasks(app).keys() == new.keys())
+    eventually("the new schedule", lambda: periodic_tasks(app).keys() == new.keys() and "T05" in periodic_tasks(app)["changed"]["next_run"])
 
     answers.clear()
     app.start_worker(proxy.address, periodic=old)
     eventually("a restarted old worker asks", lambda: any(b'"waiting_for":["' in answer for answer in answers))
     after = periodic_tasks(app)
-    assert after.keys() == new.keys() and after["same"] == before["same"]
+    assert after.keys() >= new.keys() and after["same"] == before["same"]
     assert "-01-01T05:00" in after["changed"]["next_run"]
 
 

@@ -33,7 +33,7 @@ CASES = [
 PATIENCE = 6 * SOON
 
 
-def submit_healthy(app: Application, count: int) -> list[int]:
+def submit_healthy(app: Application, count: int) -> list[str]:
     # The limit is shorter than the time for which a stuck handler can block Node.js.
     return [app.submit("healthy", tries=1, time_limit="12s") for _ in range(count)]
 
@@ -46,13 +46,13 @@ def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(app: Application
     bad = [app.submit("misbehave", {"kind": kind}, time_limit=limit) for _ in range(10 if kind == "leak_memory" else 1)]
     healthy += submit_healthy(app, 6)
     app.keep_worker(slots=2 if app.language == "python" else 4, prefetch=prefetch, stdout=subprocess.DEVNULL)
-    for task in bad:
-        run = app.wait_for_end(task, "FAILED" if reason else "FINISHED", PATIENCE)
+    for call in bad:
+        run = app.wait_for_end(call, "FAILED" if reason else "FINISHED", PATIENCE)
         assert reason in f"{run['reason_code']}: {run['reason']}"
     if kind in ("subprocess", "daemon", "orphan", "fork"):
         assert not is_alive(int((app.folder / "pids").read_text()))
-    for task in healthy + submit_healthy(app, 4):
-        app.wait_for_end(task, limit=PATIENCE)
+    for call in healthy + submit_healthy(app, 4):
+        app.wait_for_end(call, limit=PATIENCE)
     if kind == "block_natively":
         assert not is_alive(int((app.folder / "pids").read_text()))
 
@@ -92,8 +92,8 @@ def test_bad_log_fails_no_job_and_hides_no_output(app: Application, fault: str, 
     assert "broken" in app.wait_for_end(app.submit("misbehave", {"kind": "throw"}), "FAILED")["output_tail"]
     assert LIMIT in app.wait_for_end(app.submit("misbehave", {"kind": "flood"}, time_limit="1s"), "FAILED")["reason"]
     app.wait_for_end(app.submit("misbehave", {"kind": "chatty_program"}, time_limit="20s"))
-    for task in submit_healthy(app, 3):
-        assert app.wait_for_end(task)["output_tail"] == "working\n"
+    for call in submit_healthy(app, 3):
+        assert app.wait_for_end(call)["output_tail"] == "working\n"
     app.release("a")
     assert app.wait_for_end(held)["attempts"] == 1
 
@@ -101,11 +101,11 @@ def test_bad_log_fails_no_job_and_hides_no_output(app: Application, fault: str, 
 @pytest.mark.parametrize("language", ["python"])
 def test_exclusive_job_dies_before_its_lease_ends_when_its_worker_is_frozen(app: Application) -> None:
     worker = app.start_worker()
-    task = app.submit("misbehave", {"kind": "daemon"}, group=f"{app.name}:1", tries=1)
+    call = app.submit("misbehave", {"kind": "daemon"}, group=f"{app.name}:1", tries=1)
     daemon = eventually("it starts", lambda: int(Path(app.folder, "pids").read_text()))
     worker.popen.send_signal(signal.SIGSTOP)
-    eventually("the lease ends", lambda: app.run(task)["state"] == "PENDING")
+    eventually("the lease ends", lambda: app.run(call)["state"] == "PENDING")
     assert not is_alive(daemon)
     worker.popen.send_signal(signal.SIGCONT)
     eventually("it starts again", lambda: len(app.events()) == 2)
-    assert app.run(task)["losses"] == 0
+    assert app.run(call)["losses"] == 0

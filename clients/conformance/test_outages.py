@@ -18,36 +18,40 @@ PROBLEM_ROUND_SECONDS = 5
 
 
 def test_calls_and_one_time_tasks_run_however_late_they_are(clock: ShiftedClock, app: Application, three: Cluster) -> None:
-    def submit(**fields: object) -> int:
-        action = {"queue": app.name, "payload": {"job": "mark", "args": {"tag": "strict"}}}
-        return int(three.api("POST", "/tasks", {"schedule": {"in": "10m"}, "action": action, **fields})["id"])
+    def submit(**fields: object) -> str:
+        return f"{three.api('POST', '/tasks', {'schedule': {'in': '10m'}, **fields})['id']}:1"
 
     late = [app.client.enqueue("mark", {"tag": "a"}, delay="10m", **options) for options in ({}, {"key": "k", "if_exists": "replace"})]
-    late += [submit(action={"sample": "ok"}), paused := app.client.enqueue("mark", {"tag": "a"}, delay="10m")]
-    strict = submit(policy={"grace": "1m"})
-    three.api("POST", f"/tasks/{paused}/pause", {})
+    late += [submit(action={"sample": "ok"}), app.client.enqueue("echo", {"value": "paused"}, delay="10m")]
+    strict = app.client.enqueue("mark", {"tag": "strict"}, delay="10m", expires="11m")
+    missed = submit(action={"queue": "plain"}, policy={"grace": "1m"})
+    three.api("POST", f"/tasks/{app.name}.echo/pause", {})
     three.api("POST", "/scheduler/shutdown", {})
     late.append(app.client.enqueue("mark", {"tag": "a"}))
     three.stop()
     clock.advance(80 * 60)
     three.restart()
     three.api("POST", "/scheduler/start")
-    eventually("it is resumed", lambda: three.api("POST", f"/tasks/{paused}/resume"))
+    eventually("it is resumed", lambda: three.api("POST", f"/tasks/{app.name}.echo/resume"))
     app.start_worker()
-    for task in late:
-        app.wait_for_end(task)
+    for call in late:
+        app.wait_for_end(call)
 
-    eventually("the missed call counts as failed", lambda: [queue["failed"] for queue in three.api("GET", "/queues")["queues"]] == [1])
+    eventually("the expired call counts as failed", lambda: app.job("mark")["failed"] == 1)
     assert "start strict" not in app.events()
-    three.api("POST", f"/queues/{app.name}/retry")
+    three.api("POST", f"/runs/{strict}/retry")
     app.wait_for_end(strict)
+
+    assert [queue["failed"] for queue in three.api("GET", "/queues")["queues"] if queue["name"] == "plain"] == [1]
+    three.api("POST", "/queues/plain/retry")
+    eventually("the missed one-time task waits for a worker", lambda: app.run(missed)["state"] == "PENDING")
 
 
 def test_call_that_came_due_before_a_restore_runs(language: str, clock: ShiftedClock, tmp_path: Path) -> None:
     with ExitStack() as stack:
         stack.callback((old := Cluster(tmp_path, 1)).stop)
         app = stack.enter_context(closing(Application(language, old, tmp_path)))
-        task = app.client.enqueue("mark", {"tag": "a"}, delay="10m")
+        call = app.client.enqueue("mark", {"tag": "a"}, delay="10m")
         old.cli("cluster", "backup", backup := str(tmp_path / "backup"))
         old.stop()
         clock.advance(86_400)
@@ -56,17 +60,17 @@ def test_call_that_came_due_before_a_restore_runs(language: str, clock: ShiftedC
         restored.cli("start")
         app.cluster = restored
         app.start_worker()
-        app.wait_for_end(task)
+        app.wait_for_end(call)
 
 
 @pytest.mark.parametrize("fault", ["all killed", "quorum frozen"])
 def test_jobs_outlast_a_minute_without_the_cluster_and_enqueue_fails_at_once(app: Application, three: Cluster, fault: str) -> None:
     app.start_worker(slots=3)
     waiter = app.start_client()
-    tasks = {tag: waiter.enqueue("hold", {"tag": tag}) for tag in ("short", "long")}
+    calls = {tag: waiter.enqueue("hold", {"tag": tag}) for tag in ("short", "long")}
     exclusive = app.client.enqueue("hold", {"tag": "exclusive"}, key="k")
     eventually("they start", lambda: len(app.events()) == 3)
-    waiter.send("result", id=tasks["short"], timeout=600)
+    waiter.send("result", id=calls["short"], timeout=600)
     frozen = [three.nodes[(three.leader() + step) % 3] for step in (0, 1)]
     until = time.monotonic() + 60
     three.stop() if fault == "all killed" else [node.process.send_signal(signal.SIGSTOP) for node in frozen]
@@ -85,7 +89,7 @@ def test_jobs_outlast_a_minute_without_the_cluster_and_enqueue_fails_at_once(app
     eventually("calls succeed again", lambda: app.client.enqueue("echo", {"value": 1}))
     app.release("long")
     app.release("exclusive")
-    assert [app.wait_for_end(task)["attempts"] for task in tasks.values()] == [1, 1]
+    assert [app.wait_for_end(call)["attempts"] for call in calls.values()] == [1, 1]
     assert app.wait_for_end(exclusive)["losses"] == 0
 
 
@@ -104,7 +108,7 @@ def test_worker_that_was_cut_off_keeps_the_jobs_that_no_other_has_taken(app: App
 
 def test_jobs_of_a_killed_worker_run_elsewhere_within_30_seconds(app: Application) -> None:
     first = app.start_worker(slots=2)
-    tasks = [app.hold("plain"), app.submit("misbehave", {"kind": "daemon"}, group=f"{app.name}:1")]
+    calls = [app.hold("plain"), app.submit("misbehave", {"kind": "daemon"}, group=f"{app.name}:1")]
     daemon = eventually("it starts a process", lambda: int((app.folder / "pids").read_text()))
     app.start_worker(slots=2)
     eventually("the second worker", lambda: len(app.workers()) == 2)
@@ -112,18 +116,18 @@ def test_jobs_of_a_killed_worker_run_elsewhere_within_30_seconds(app: Applicatio
     first.popen.kill()
     eventually("both start again", lambda: len(app.events()) == 4)
     assert not is_alive(daemon)
-    for task in tasks:
-        assert max(datetime.fromisoformat(one["assigned_at"]).timestamp() for one in app.run(task)["attempt_list"]) < killed_at + 30
+    for call in calls:
+        assert max(datetime.fromisoformat(one["assigned_at"]).timestamp() for one in app.run(call)["attempt_list"]) < killed_at + 30
 
 
 def test_sighup_stops_a_worker_like_sigterm(app: Application, request: pytest.FixtureRequest) -> None:
     # Under nohup, the worker would inherit that the signal is ignored.
     request.addfinalizer(partial(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, signal.SIG_DFL)))
     worker = app.start_worker()
-    task = app.hold("a")
+    call = app.hold("a")
     worker.popen.send_signal(signal.SIGHUP)
     app.release("a")
-    assert (worker.popen.wait(SOON), app.run(task)["state"]) == (0, "FINISHED")
+    assert (worker.popen.wait(SOON), app.run(call)["state"]) == (0, "FINISHED")
 
 
 def test_callers_of_one_client_share_a_budget_of_retries(app: Application, proxy: FaultProxy) -> None:
@@ -133,7 +137,7 @@ def test_callers_of_one_client_share_a_budget_of_retries(app: Application, proxy
     assert sum(request.body is not None for request in proxy.requests) < 150
 
 
-def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(language: str, clock: ShiftedClock, tmp_path: Path) -> None:
+def test_each_job_that_stands_still_has_one_problem_that_names_the_cause(language: str, clock: ShiftedClock, tmp_path: Path) -> None:
     def problems() -> list[str]:
         return sorted(problem["text"] for problem in node.api("GET", "/status")["problems"] if problem["kind"] == "waiting")
 
@@ -147,14 +151,14 @@ def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(langu
             return app
 
         hung, blocked, grouped, prefetching, unknown, moving = start(), start(), start(slots=2), start(prefetch=4), start(), start()
-        (deserted := stack.enter_context(closing(Application(language, node, tmp_path)))).submit("mark", {"tag": "waits"})
+        (deserted := stack.enter_context(closing(Application(language, node, tmp_path)))).submit("hold", {"tag": "waits"})
         causes = {
             deserted: "cannot start: no worker",
-            hung: f"(run {hung.hold('a')}:1) on {hung.name}",
-            blocked: f"(run {blocked.submit('block', {'tag': 'b', 'seconds': 600})}:1) on {blocked.name}",
-            grouped: f"The group is held by {grouped.name} {grouped.hold('c', group='single:1')} ",
-            prefetching: f"(run {prefetching.hold('d')}:1)",
-            unknown: "does not know the job",
+            hung: f"(run {hung.hold('a')}) on {hung.name}",
+            blocked: f"(run {blocked.submit('block', {'tag': 'b', 'seconds': 600})}) on {blocked.name}",
+            grouped: f"The group is held by {grouped.name}.hold (run {grouped.hold('c', group='single:1')})",
+            prefetching: f"(run {prefetching.hold('d')})",
+            unknown: "cannot start: no worker",
         }
         blocked.wait_for_event("start b")
         unknown.submit("from_next_release")
@@ -183,11 +187,11 @@ def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(langu
         hung.submit("hold", {"tag": "next"})
         hung.submit("mark", {"tag": "waits"})
         hung.release("a")
-        eventually("its problem stays", lambda: any(f"{hung.name} has stood still, and moves again" in text for text in problems()))
+        eventually("its problem stays", lambda: any(f"{hung.name}.mark has stood still, and moves again" in text for text in problems()))
 
         # The cause is replaced, also while the same run waits.
         deserted.submit("hold", {"tag": "urgent"}, priority=9)
         deserted.start_worker()
-        eventually("its holder is named", lambda: any(f"Queue {deserted.name} stands still" in text for text in problems()))
+        eventually("its holder is named", lambda: any(f"{deserted.name}.hold stands still" in text for text in problems()))
         hung.release("next")
         eventually("its problem closes", lambda: not any(hung.name in text for text in problems()))
