@@ -11,7 +11,7 @@ import time
 import urllib.request
 
 import systems
-from lab import Lab, quantile, until
+from lab import Lab, quantile, until, usage
 from systems import daily, every_ten_seconds, instant, lateness_ms, now_ms, task
 
 # ---- for all systems ----
@@ -54,7 +54,7 @@ def prefetch(lab, start):
 def cron(lab, start, count=20_000, lead=25):
     """Daily schedules are due in the same second, for one worker."""
     system = start(lab)
-    jobs, due = system.worker(64), int(time.time()) + (lead // 2 if start is systems.Sched else lead)
+    jobs, due = system.worker(64, verb="poll"), int(time.time()) + (lead // 2 if start is systems.Sched else lead)
     system.schedule(count, daily(due))
     wait_for(due)
     end = lab.meter()
@@ -122,7 +122,7 @@ def unserved(lab, start, queues=1000):
     """Queues without a worker have runs. Three runs go to a worker that is free; each is given up after 3 s."""
     cluster = start(lab)
     cluster.submit(task(f"q{n}") for n in range(queues))
-    jobs, waits = cluster.worker(1), []
+    jobs, waits = cluster.worker(1, verb="poll"), []
     until(lambda: cluster.status()["workers"] == 4)
     for _ in range(3):
         begin, known = time.time(), len(jobs)
@@ -151,6 +151,87 @@ def keys(lab, start, count=3_000_000):
         accepted += sum("id" in result for result in results)
     other = cluster.submit([{**task(), "namespace": "other", "request_id": "order-0"}])[0]
     return {"refused": count + 1 - accepted - ("id" in other)}
+
+
+def disk(lab, start, count=50_000, slots=0):
+    """Calls wait, or finish if there are slots. They finish in small rounds, so that few outdated records reach the files."""
+    cluster = start(lab, history=0)
+    before = cluster.table_bytes()
+    if slots:
+        cluster.worker(slots)
+    for first in range(0, count, 1000):
+        cluster.fill(min(1000, count - first))
+        until(lambda: cluster.finished() >= min(first + 1000, count) or not slots, step=0.05)
+    return {"bytes": (cluster.table_bytes() - before) / count}
+
+
+def small_calls(cluster):
+    """Starts another application with 20 small calls a second. Returns a function for the lateness of those that were due since now."""
+    jobs = cluster.worker(16, app="small")
+    cluster.lab.other(*cluster.command("feed", 20, 300, app="small"))
+    until(lambda: len(jobs) >= 40)
+    begin = now_ms()
+
+    def lateness():
+        end = now_ms()
+        until(lambda: jobs[-1][0] - jobs[-1][1] > end + 1000)
+        return [late for started, late in jobs if begin <= started - late <= end + 20]
+
+    return lateness
+
+
+def deep(lab, start, count=100_000):
+    """One job has a deep backlog. A part is drained; then come a pause, a rate, a failover, a new node, and a cancel of the rest."""
+    cluster, row = start(lab), {}
+    request, job = cluster.client.request, "/v1/tasks/t.t"
+
+    def enqueue(numbers):
+        due = now_ms()
+        request("POST", "/v1/calls", [{"job": "t.t", "args": {"due": due, "order": n}} for n in numbers])
+
+    def seconds(*steps):
+        begin = time.time()
+        for step in steps:
+            step()
+        return time.time() - begin
+
+    def holds_after_ms(gap_ms, *change):
+        """Changes the job. Returns the time until the last start that follows the one before within the gap."""
+        begin = now_ms()
+        request(*change)
+        time.sleep(3)
+        return max([0] + [at - begin for (before, _), (at, _) in zip(jobs, jobs[1:]) if at - before < gap_ms])
+
+    cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
+    row["enqueued_s"] = count / seconds(lambda: [enqueue(range(count)[first : first + 1000]) for first in range(0, count, 1000)])
+    jobs, part = cluster.worker(16), min(count // 2, 50_000)
+    until(lambda: len(jobs) >= part, step=0.02)
+    row["jobs_s"] = 900 * part / (jobs[part - 1][0] - jobs[part // 10][0])
+    row["pause_ms"] = holds_after_ms(float("inf"), "POST", f"{job}/pause", {})
+    row["node_mib"] = max(usage([node.pid])[1] for node in lab.servers) >> 10
+    known = len(jobs)
+    request("POST", f"{job}/resume")
+    until(lambda: len(jobs) > known + part // 10, step=0.02)
+    row["rate_ms"] = holds_after_ms(500, "PATCH", job, {"policy": {"rate": "1/s"}})
+    row["failover_s"] = seconds(lab.servers[cluster.addresses.index(cluster.leader())].kill, lambda: enqueue([count]))
+    row["join_s"] = seconds(cluster.add_node)
+
+    lateness, begin = small_calls(cluster), time.time()
+    sweep = request("POST", f"{job}/calls/cancel")
+    while not sweep["done"] and time.time() < begin + 15:
+        time.sleep(0.1)
+        sweep = request("GET", job)["job"]["sweeps"][-1]
+    return {**row, "cancelled_s": sweep["changed"] / (time.time() - begin), "wait_ms": max(lateness())}
+
+
+def large(lab, start, rate=20, seconds=30):
+    """Calls with almost 1 MiB of random text each arrive and run, beside small calls."""
+    cluster = start(lab)
+    term, jobs, lateness = cluster.status()["term"], cluster.worker(16), small_calls(cluster)
+    end = lab.meter()
+    lab.other(*cluster.command("feed", rate, seconds, 2**20 - 64))
+    until(lambda: len(jobs) >= rate * seconds, seconds + 60)
+    return {**end(len(jobs)), "p99_ms": quantile(lateness(), 0.99), "elections": cluster.status()["term"] - term}
 
 
 def idle_workers(lab, start, count=500):

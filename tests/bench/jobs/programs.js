@@ -1,9 +1,10 @@
 // Client and worker of the system BENCH_SYSTEM at BENCH_PORT, with jobs that do nothing.
-//   node programs.js work SLOTS PREFETCH | fill COUNT | feed RATE SECONDS | cron COUNT EXPRESSION
+//   node programs.js work SLOTS PREFETCH | poll SLOTS | fill COUNT | feed RATE SECONDS [BYTES] | cron COUNT EXPRESSION
 // Ten times a second, the worker appends the start of each job and its lateness, in milliseconds, to the file BENCH_STARTS.
+const { randomBytes } = require("node:crypto");
 const { appendFileSync } = require("node:fs");
-const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT } = process.env;
-const [verb, a, b] = process.argv.slice(2);
+const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT, BENCH_APP } = process.env;
+const [verb, a, b, bytes] = process.argv.slice(2);
 const now = () => performance.timeOrigin + performance.now();
 const pad = "x".repeat(256);
 let jobs = [];
@@ -13,10 +14,24 @@ const times = (count, make) => Array.from({ length: count }, (_, n) => make(n));
 const systems = {
   async sched() {
     const { App } = require(`${BENCH_CHECKOUT}/clients/typescript`);
-    const app = new App("t");
-    const t = app.job("t", (job, context) => started(job.due ?? context.scheduledAt));
+    const app = new App(BENCH_APP);
+    const t = app.job("t", (job) => started(job.due));
     const work = (slots, prefetch) => app.work({ slots, prefetch: prefetch || undefined });
-    return { work, add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
+    // A worker for tasks in a queue, which the library's worker does not get. It prefetches as many as that one does at most.
+    async function poll(slots) {
+      const worker = { worker: "plain", instance: randomBytes(16).toString("hex"), queues: ["t"], slots, prefetch: 256 };
+      const unrecorded = new Set();
+      for (let seq = 1; ; seq++) {
+        const ended = [...unrecorded].map((attempt) => ({ attempt, outcome: "finished" }));
+        const { start, recorded } = await app.request("POST", "/poll?wait=1s", { ...worker, seq, ended });
+        for (const { attempt, scheduled_at_ms } of start) {
+          if (!unrecorded.has(attempt)) started(scheduled_at_ms);
+          unrecorded.add(attempt);
+        }
+        for (const attempt of recorded) unrecorded.delete(attempt);
+      }
+    }
+    return { work, poll: (slots) => void poll(slots), add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
   },
   async graphile() {
     const { run, makeWorkerUtils, Logger } = require("graphile-worker");
@@ -46,9 +61,9 @@ const systems = {
 
 (async () => {
   const system = await systems[BENCH_SYSTEM]();
-  const job = () => ({ due: now(), pad });
-  if (verb == "work") {
-    await system.work(+a, +b);
+  const job = () => ({ due: now(), pad: bytes ? randomBytes(0.75 * bytes).toString("base64") : pad });
+  if (verb == "work" || verb == "poll") {
+    await (system[verb] ?? system.work)(+a, +b);
     return setInterval(() => jobs.length && (appendFileSync(BENCH_STARTS, `${jobs.join(" ")}\n`), (jobs = [])), 100);
   }
   for (let n = 0; verb == "fill" && n < +a; n += 500) await system.addMany(times(Math.min(500, a - n), job));

@@ -14,6 +14,7 @@ ROOT = HERE.parents[2]
 NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
 PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
 PEERS = NODE_PEERS | PYTHON_PEERS
+DEEP = "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
     "midnight": ("100,000 cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
@@ -29,16 +30,23 @@ LOADS = {
     "unserved": ("1,000 queues without a worker", "wait_ms", []),
     "expiry": ("`--keep-for 2s`", "deleted_s", []),
     "idle_workers": ("500 idle workers that poll", "core_percent", []),
+    "disk_waiting": ("50,000 waiting calls", "bytes", []),
+    "disk_finished": ("50,000 finished calls", "bytes", []),
+    "deep": ("100,000 waiting calls of one job", DEEP, []),
+    "large": ("small calls beside 20 a second of 1 MiB", "elections p99_ms jobs_s", []),
 }
 #: Loads that are others with different numbers.
 VARIANTS = {
     "python": "backlog:10000:4:0:10",
     "python_quiet": "steady:20:8:4",
     "quiet": "steady:20:8",
+    "disk_waiting": "disk",
+    "disk_finished": "disk:50000:16",
 }
 #: Loads that take many minutes, and run only if they are named.
 LONG = {
     "midnight:1000000": ("a million cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
+    "deep:10000000": ("ten million waiting calls of one job", DEEP, []),
     "keys": ("3,000,000 request keys", "refused", []),
 }
 FIGURES = {
@@ -56,6 +64,15 @@ FIGURES = {
     "deleted_s": "deleted after, s",
     "core_percent": "% of a core",
     "refused": "refused",
+    "bytes": "bytes of a call in a node's tables",
+    "enqueued_s": "enqueued a second",
+    "node_mib": "memory of the largest node, MiB",
+    "pause_ms": "a pause holds after, ms",
+    "rate_ms": "a new rate holds after, ms",
+    "failover_s": "a new leader takes calls after, s",
+    "join_s": "a new node has caught up after, s",
+    "cancelled_s": "cancelled a second",
+    "elections": "elections",
 }
 COLOURS = {"sched": "#0969da", "before": "#8c959f", "bullmq": "#cf222e", "graphile": "#1a7f37"}
 
@@ -124,9 +141,12 @@ def main():
         parser.error(f"unknown loads: {', '.join(unknown)}")
     columns = {"sched": "`sched`", **({"before": "before"} if flags.against else {}), **(PEERS if flags.peers else {})}
     results = {}
+    (ROOT / "target").mkdir(exist_ok=True)
     for load in flags.loads or LOADS:
         peers = {**LOADS, **LONG}[load][2]
         turns = [system for system in columns if system not in PEERS or system in peers]
+        if flags.against and load.startswith(("deep", "large")) and '"/calls"' not in (flags.against / "docs/openapi.json").read_text():
+            turns.remove("before")
         results[load] = {system: [] for system in turns}
         for _ in range(flags.rounds):
             for system in turns:

@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from datetime import UTC, datetime
+from pathlib import Path
 
 from lab import HERE, free_ports, until
 from sched_client import Client
@@ -30,7 +31,7 @@ def lateness_ms(run):
 
 def task(queue=None, schedule=None, **policy):
     """Returns a task for a queue, or a `sample`. Without a schedule, it is for now."""
-    action = {"queue": queue, "payload": {"job": "t", "args": {"pad": PAD}}} if queue else {"sample": "ok"}
+    action = {"queue": queue, "payload": {"pad": PAD}} if queue else {"sample": "ok"}
     return {"action": action, "policy": policy, **({"schedule": schedule} if schedule else {})}
 
 
@@ -48,8 +49,9 @@ class System:
 
     program = ["node", HERE / "programs.js"]
 
-    def command(self, *arguments):
-        os.environ.update(BENCH_SYSTEM=type(self).__name__.lower(), BENCH_PORT=str(self.ports[0]), BENCH_STARTS=str(self.lab.dir / "starts"))
+    def command(self, *arguments, app="t"):
+        os.environ.update(BENCH_SYSTEM=type(self).__name__.lower(), BENCH_PORT=str(self.ports[0]))
+        os.environ.update(BENCH_APP=app, BENCH_STARTS=str(self.lab.dir / f"starts-{app}"))
         return [*self.program, *map(str, arguments)]
 
     def fill(self, count):
@@ -58,10 +60,10 @@ class System:
     def schedule(self, count, expression):
         subprocess.run(self.command("cron", count, expression), check=True, timeout=600)
 
-    def worker(self, slots, prefetch=0):
+    def worker(self, slots, prefetch=0, verb="work", app="t"):
         """Starts a worker. Returns the list to which it adds the start of each job and its lateness, in milliseconds."""
-        starts, jobs = (self.lab.dir / "starts").open("a+"), []
-        self.lab.other(*self.command("work", slots, prefetch), stdout=subprocess.DEVNULL, cwd=HERE)
+        starts, jobs = (self.lab.dir / f"starts-{app}").open("a+"), []
+        self.lab.other(*self.command(verb, slots, prefetch, app=app), stdout=subprocess.DEVNULL, cwd=HERE)
 
         def read():
             rest = ""
@@ -78,8 +80,8 @@ class System:
 class Sched(System):
     """Three nodes with default settings, and a history. Client and worker are in TypeScript."""
 
-    def __init__(self, lab):
-        self.lab, self.ports = lab, free_ports(6)
+    def __init__(self, lab, history=HISTORY):
+        self.lab, self.ports, self.history = lab, free_ports(6), history
         addresses = [f"127.0.0.1:{port}" for port in self.ports]
         self.addresses, peers = addresses[:3], addresses[3:]
         for name in ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"):
@@ -90,7 +92,7 @@ class Sched(System):
             lab.server(os.environ["BENCH_NODE"], "run", *places, "--initial-cluster", ",".join(peers))
         self.client = Client(deadline=120)
         until(lambda: self.status()["workers"] == 3)
-        self.submit([task()] * HISTORY)
+        self.submit([task()] * history)
         until(lambda: self.finished() == 0)
 
     def schedule(self, count, expression):
@@ -100,11 +102,33 @@ class Sched(System):
         return self.client.request("GET", "/v1/status")
 
     def finished(self):
-        return self.status()["finished"] - HISTORY
+        return self.status()["finished"] - self.history
+
+    def cli(self, *arguments):
+        subprocess.run([Path(os.environ["BENCH_NODE"]).with_name("schedcli"), *arguments], check=True, stdout=subprocess.DEVNULL)
+
+    def table_bytes(self):
+        """Returns the size of one node's tables. A backup has just their files, after a flush, and nothing of the log."""
+        file = self.lab.dir / f"{now_ms()}.backup"
+        self.cli("cluster", "backup", file)
+        return file.stat().st_size
+
+    def add_node(self):
+        """Starts a further node, and waits until it has nearly all entries of the log."""
+        address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+        places = ["--data-dir", self.lab.dir / "added", "--listen", address, "--peer-listen", peer]
+        self.lab.server(os.environ["BENCH_NODE"], "run", *places, "--join", ",".join(node["peer_address"] for node in self.nodes()))
+
+        def has_caught_up(node):
+            return node["peer_address"] == peer and node["reachable"] and not node.get("needs_snapshot") and node["lag_entries"] < 5
+
+        until(lambda: any(map(has_caught_up, self.nodes())), 1800)
+
+    def nodes(self):
+        return self.client.request("GET", "/v1/nodes")["nodes"]
 
     def leader(self):
-        nodes = self.client.request("GET", "/v1/nodes")["nodes"]
-        return next(node["client_address"] for node in nodes if node["role"].lower() == "leader")
+        return next(node["client_address"] for node in self.nodes() if node["role"].lower() == "leader")
 
     def submit(self, tasks):
         """Submits tasks in batches. Returns the results, also the refusals."""
