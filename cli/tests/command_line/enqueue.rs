@@ -70,6 +70,14 @@ async fn containers_and_jobs_reach_the_cluster() {
 }
 
 #[tokio::test]
+async fn task_in_a_queue_is_a_job_only_with_the_flag() {
+    let cluster = Fixture::start();
+    let plain = enqueue_and_read_spec(&cluster, "--name plain --manual --queue shop").await;
+    let job = enqueue_and_read_spec(&cluster, "--name shop.send --manual --queue shop --job").await;
+    assert_eq!((plain.action.is_job, job.action.is_job), (false, true));
+}
+
+#[tokio::test]
 async fn every_policy_has_a_flag_that_reaches_the_cluster() {
     let cluster = Fixture::start();
     let flag = |policy: &PolicyField| match policy.value_kind() {
