@@ -119,7 +119,7 @@ def test_python_example_for_django_mails_every_subscriber(three: Cluster, tmp_pa
         def enqueue(number: int) -> None:
             build_opener(ProxyHandler({})).open(f"http://{address}/subscribe", b"email=%d@example.org" % number, 2 * SOON).close()
             if number == CALLS - 1:
-                eventually("a try fails", lambda: "not a directory" in str(three.api("GET", "/runs")))
+                eventually("a try fails", lambda: "not a directory" in str(three.json("runs", "news.newsletter.tasks.send_confirmation")))
                 mail.unlink()
 
         run_through_kills(three, python_worker("sched_client.django:app"), folder, env, enqueue, "news.newsletter.tasks.delete_unconfirmed")
