@@ -22,7 +22,7 @@ FLOOD = 600
 BACKLOG_LIMIT = 2 * SOON + FAILING / 25
 
 APPLICATION = f"""
-import os, time
+import asyncio, os
 from pathlib import Path
 from sched_client import App
 
@@ -30,13 +30,13 @@ app = App("shop")
 is_mended = os.environ["VERSION"] == "mended"
 
 @app.job(tries=2 if is_mended else 1)
-def charge(order: int) -> None:
+async def charge(order: int) -> None:
     if not is_mended:
         if order < {FAILING} and order % 2 == 0:
             raise TimeoutError(f"no reply for order {{order}}")
         if order < {FAILING}:
             raise KeyError(order)
-        time.sleep(0.2)
+        await asyncio.sleep(0.2)
     elif order == {FAILING - 2} and not Path("hiccup").exists():
         # This call succeeds only if it gets the second try of the mended version.
         Path("hiccup").touch()
@@ -45,7 +45,7 @@ def charge(order: int) -> None:
         api.write(f"{{order}}\\n")
 
 @app.job()
-def ping() -> str:
+async def ping() -> str:
     return "pong"
 """
 
@@ -98,12 +98,12 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         # The workers print a traceback for each failure.
         log = stack.enter_context((tmp_path / "workers.log").open("w"))
 
-        def deploy(version: str) -> Process:
-            command = [sys.executable, "-m", "sched_client", "worker", "jobs:app", "--processes=1", "--prefetch=100"]
+        def deploy(version: str, slots: int) -> Process:
+            command = [sys.executable, "-m", "sched_client", "worker", "jobs:app", "--processes=1", f"--slots={slots}", "--prefetch=100"]
             return stack.enter_context(Process(command, env | {"VERSION": version}, cwd=tmp_path, stdout=log, stderr=log))
 
         # Each error sends an alert of its own.
-        old = deploy("bad")
+        old = deploy("bad", slots=1)
         python(f"app.enqueue_many(charge.prepare(order) for order in range({FAILING + FLOOD}))")
         check_other_job()
         eventually("the calls fail, and others reach the API", lambda: job()["failed"] == FAILING and charged(), BACKLOG_LIMIT)
@@ -125,8 +125,8 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         calls = schedcli("runs shop.charge --error KeyError --limit 3")
         assert calls.count('{"order":') == 3 and "TimeoutError" not in calls
 
-        # The alert has the command that retries its calls.
-        deploy("mended")
+        # The alert has the command that retries its calls. Retried calls are not prefetched, so only slots let them share log entries.
+        deploy("mended", slots=64)
         eventually("both versions serve the job", lambda: job()["workers"] == 2)
         advice = alerted("opened", "TimeoutError")[0]["advice"].split("`")[1]
         assert advice.split()[-1] in details
