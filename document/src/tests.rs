@@ -139,7 +139,6 @@ fn each_policy_round_trips_through_a_document() {
         let needed = match policy.name {
             "parallel" | "stop_after" => Some(("policy.each_worker", "true")),
             "rate" => Some(("policy.group", "g")),
-            "if_exists" => Some(("name", "a")),
             _ => None,
         };
         if let Some((name, value)) = needed {

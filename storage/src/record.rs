@@ -55,9 +55,9 @@ mod tests {
     #[test]
     fn record_encoding_is_stable() {
         let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
-        let golden = "250503090107070707070707070707070707070707fc5f774b";
+        let golden = "2506030901070707070707070707070707070707073b47b312";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
         let applied = AppliedState { last: Some(LogPosition { term: 7, node: 0, index: 42 }), membership: vec![1, 2] };
-        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23050107002a0201027a82c6ed");
+        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23060107002a02010213058236");
     }
 }

@@ -157,7 +157,7 @@ async fn replace_upstream_ids_with_names(
     Ok(spec)
 }
 
-/// Whether a task is a job or has the policy `if_exists`. An application creates such a task, so task files leave it alone.
+/// Whether a task is a job. Its application defines it, so task files leave it alone.
 pub(super) fn belongs_to_application(task: &v1::Task) -> bool {
-    decode_task_spec(task).is_some_and(|spec| spec.action.is_job || spec.is_unique())
+    decode_task_spec(task).is_some_and(|spec| spec.action.is_job)
 }

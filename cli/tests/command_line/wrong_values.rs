@@ -151,7 +151,6 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("retry-factor", "--sample ok", "0.5", "1.5"),
     enqueue_case("priority", "--sample ok", "1000", "-100 to 100"),
     enqueue_case("rate", "--sample ok --group g", "0/s", "10/s"),
-    enqueue_case("if-exists", "--sample ok --name n", "skip", "keep"),
     enqueue_case("group", "--sample ok", "reports:0", "reports:2"),
     // The rest of a task.
     enqueue_case("file", "", "/no/such/file.yaml", "No such file"),

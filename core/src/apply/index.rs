@@ -187,9 +187,6 @@ impl ApplyContext<'_> {
         if let Some(old) = old.filter(|_| new.is_none_or(|new| new.state == TaskState::Terminated)) {
             self.close_task_problems(id, new.unwrap_or(old))?;
         }
-        if old.is_some_and(TaskStatus::is_unfinished_unique) && !new.is_some_and(TaskStatus::is_unfinished_unique) {
-            self.leave_unique_tasks(id)?;
-        }
         for (key, change) in [(after, 1), (before, -1)] {
             let count = match key {
                 Some(Key::Waiting(..)) => &mut self.meta.waiting,

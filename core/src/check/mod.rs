@@ -51,7 +51,6 @@ struct State {
     absent: BTreeMap<Vec<u8>, AbsentWorker>,
     groups: BTreeMap<Vec<u8>, GroupCapacity>,
     start_logs: BTreeMap<Vec<u8>, StartLog>,
-    unique_tasks: BTreeMap<Vec<u8>, Vec<TaskId>>,
     queues: BTreeMap<Vec<u8>, QueueCounts>,
     calendars: BTreeMap<Vec<u8>, Calendar>,
     calendar_counts: BTreeMap<Vec<u8>, u64>,
@@ -134,7 +133,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 33] = [
+const INVARIANTS: [Invariant; 32] = [
     indexes_match_records,
     counters_match_records,
     tasks_list_their_unfinished_runs,
@@ -156,7 +155,6 @@ const INVARIANTS: [Invariant; 33] = [
     group_counters_match_runs,
     start_logs_expire,
     queues_count_their_jobs,
-    successors_wait_for_their_predecessors,
     upstreams_list_waiting_tasks,
     needs_are_indexed_and_hold_runs_back,
     tasks_list_the_runs_to_follow,
@@ -482,22 +480,18 @@ fn spool_has_no_gaps(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that each name in the name table belongs to exactly one task that is not terminated. A unique task need not be in the table,
-/// because it may have passed its name on to a newer task.
+/// Checks that each name in the name table belongs to exactly one task that is not terminated.
 fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
-    let (mut expected, mut optional) = (BTreeSet::new(), BTreeSet::new());
+    let mut expected = BTreeSet::new();
     for (id, task) in &state.tasks {
         let terminated = state.statuses.get(id).is_some_and(|s| s.state == TaskState::Terminated);
         if let Some(name) = task.spec.name.as_deref().filter(|_| !terminated) {
             let key = Key::Name(&task.spec.namespace, name);
-            if task.spec.is_unique() {
-                optional.insert(key.encode());
-            } else if !expected.insert(key.encode()) {
+            if !expected.insert(key.encode()) {
                 findings.push(format!("name {name:?} belongs to two tasks, one of them {id}"));
             }
         }
     }
-    expected.extend(optional.intersection(state.index(Table::Names)).cloned());
     if state.index(Table::Names) != &expected {
         findings.push("the table of names differs from the names of the tasks".to_owned());
     }
@@ -559,28 +553,6 @@ fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
         .collect();
     if !state.keys(keys::StartLogExpiry::prefix()).eq(&expected) {
         findings.push("the expiries of start logs differ from the logs".to_owned());
-    }
-}
-
-/// Checks the index of unique tasks. Each name must have one or two tasks, and they must be unfinished. If there are two, the second (the
-/// successor) waits for the first, so it must not have started. Only a successor's runs may be in the state `Successor`.
-fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<String>) {
-    for tasks in state.unique_tasks.values() {
-        let is_unfinished = |id| state.statuses.get(id).is_some_and(TaskStatus::is_unfinished_unique);
-        if !matches!(tasks.len(), 1 | 2) || !tasks.iter().all(is_unfinished) {
-            findings.push(format!("a name lists the unique tasks {tasks:?}"));
-        }
-    }
-    let successors: BTreeSet<_> = state.unique_tasks.values().filter_map(|tasks| tasks.get(1)).collect();
-    for (id, run) in &state.runs {
-        let fits = if successors.contains(&id.task) {
-            !run.has_started() && !matches!(run.state, RunState::Pending(Ready | Blocked))
-        } else {
-            run.state != RunState::Pending(Successor) || run.call_key().is_some()
-        };
-        if !fits {
-            findings.push(format!("run {id} is {:?}, and the successors are {successors:?}", run.state));
-        }
     }
 }
 
@@ -887,7 +859,6 @@ impl State {
             Some(Kind::Absent) => write.apply(&mut self.absent, key.to_vec())?,
             Some(Kind::GroupCapacity) => write.apply(&mut self.groups, key.to_vec())?,
             Some(Kind::QueueCounts) => write.apply(&mut self.queues, key.to_vec())?,
-            Some(Kind::UniqueTasks) => write.apply(&mut self.unique_tasks, key.to_vec())?,
             Some(Kind::StartLog) => write.apply(&mut self.start_logs, key.to_vec())?,
             Some(Kind::Calendar) => write.apply(&mut self.calendars, key.to_vec())?,
             Some(Kind::CalendarCount) => write.apply(&mut self.calendar_counts, key.to_vec())?,

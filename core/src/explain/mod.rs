@@ -419,7 +419,9 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Pending(Deferred) => lines.push("It waits for another run of its task.".to_owned()),
         RunState::Pending(Backlog) => lines.push(format!("It waits in the backlog of its job{reason}.")),
-        RunState::Pending(Successor) => lines.push(format!("It waits for the end of {}.", describe_predecessor(&run))),
+        RunState::Pending(Successor) => {
+            lines.push("It waits for the end of an earlier call with the same key.".to_owned())
+        }
         RunState::Pending(Needing { .. }) => {}
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
@@ -474,11 +476,6 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         explain_job(view, id.task, &status, &mut lines)?;
     }
     Ok(Some(lines))
-}
-
-/// Describes what a run in the state [`Successor`] waits for.
-pub fn describe_predecessor(run: &Run) -> &'static str {
-    if run.call.is_some() { "an earlier call with the same key" } else { "an earlier task with the same name" }
 }
 
 /// Appends a sentence to `lines` for each child run that has not finished successfully, up to `DESCRIBED_ITEMS_MAX` children.

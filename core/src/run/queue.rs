@@ -10,7 +10,7 @@ use crate::limits::{SUSPECT_LOSSES_MIN, WORKER_LOSSES_MAX};
 use crate::run::WaitReason::Delayed;
 use crate::run::{Run, RunState};
 use crate::tables::Key;
-use crate::task::{ConcurrencyGroup, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{ConcurrencyGroup, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 
 /// Queue for the work of the cluster itself, such as backups. The worker that is built into each node serves this queue in addition to its
 /// other runs. Only admins can submit tasks to it.
@@ -88,14 +88,13 @@ impl Run {
     }
 
     /// Whether the run's attempts must never overlap. If so, a worker that loses contact with the cluster must stop its attempt. A run in
-    /// an application queue is exclusive only if it has a concurrency limit, a uniqueness key, or a schedule that forbids overlaps.
+    /// an application queue is exclusive only if it has a concurrency limit, a key, or a schedule that forbids overlaps.
     pub fn is_exclusive(&self, task: &TaskStatus) -> bool {
         if self.call.is_some() {
             return self.has_concurrency_limit() || self.call_key().is_some();
         }
         self.application_queue().is_none()
             || self.has_concurrency_limit()
-            || task.policy.if_exists.is_some()
             || task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow
     }
 
@@ -151,13 +150,6 @@ impl TaskStatus {
             _ => return None,
         };
         Some((Key::Queue(&self.namespace, self.one_shot_queue()?), column))
-    }
-}
-
-impl TaskSpec {
-    /// Whether this is a unique task, that is, a task with the policy `if_exists`.
-    pub fn is_unique(&self) -> bool {
-        self.policy.get("if_exists").is_some()
     }
 }
 

@@ -58,7 +58,7 @@ pub enum WaitReason {
         /// Time at which the run stops waiting and fails.
         until: Timestamp,
     },
-    /// The run waits for an earlier unique task with the same name, or an earlier call with the same key, to end.
+    /// The run is a call that waits for the end of an earlier call with the same key.
     Successor,
     /// The run is a call that waits in the backlog of its job ([`crate::jobs`]), which may be paused.
     Backlog,

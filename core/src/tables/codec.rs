@@ -108,8 +108,6 @@ pub enum Kind {
     Provider = 53,
     /// [`crate::run::rate::StartLog`].
     StartLog = 54,
-    /// Ids of the unfinished unique tasks that share a name.
-    UniqueTasks = 55,
     /// [`crate::run::queue::QueueCounts`].
     QueueCounts = 56,
     /// [`crate::jobs::Lane`].
@@ -174,7 +172,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 5;
+pub const VERSION: u8 = 6;
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still read their journals after the nodes'
 /// format changes.
 const JOURNAL_VERSION: u8 = 3;

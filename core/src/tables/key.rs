@@ -202,8 +202,6 @@ define_keys! {
     StartLog(namespace: &'a str, group: &'a str) in Groups = 4 => StartLog;
     /// The time at which a group's `StartLog` can be deleted.
     StartLogExpiry(at: Timestamp, namespace: &'a str, group: &'a str) in Groups = 5;
-    /// The unique tasks that have not ended, by namespace and name.
-    UniqueTasks(namespace: &'a str, name: &'a str) in Groups = 6 => UniqueTasks;
     /// Counters of a queue, by namespace and name.
     Queue(namespace: &'a str, name: &'a str) in Groups = 7 => QueueCounts;
     /// An ended upstream run for which the downstream `task` has yet to create its own run. `number` is the entry's position in that task's

@@ -66,7 +66,7 @@ pub enum Table {
     Labels,
     /// Sessions by id, and the current session of each worker.
     Sessions,
-    /// Group capacity in use, recent starts, blocked runs, unique tasks, counters of queues, and tasks that wait for other tasks.
+    /// Group capacity in use, recent starts, blocked runs, counters of queues, and tasks that wait for other tasks.
     Groups,
     /// Replies that are stored in case a request is repeated. They are keyed by expiry time, or by a request key that the caller supplied.
     /// The table also holds the number of caller-supplied keys in each namespace.

@@ -41,8 +41,7 @@ use std::ops::Range;
 pub struct TaskSpec {
     /// The task's namespace. Names, groups and limits apply per namespace.
     pub namespace: String,
-    /// The task's name. No other task in the namespace can use it until this task is terminated. Tasks with an [`IfExists`] policy are an
-    /// exception.
+    /// The task's name. No other task in the namespace can use it until this task is terminated.
     pub name: Option<String>,
     /// Arbitrary `key=value` pairs by which users can select tasks.
     pub labels: BTreeMap<String, String>,
@@ -167,16 +166,6 @@ pub enum OverlapPolicy {
     /// All new runs wait, and start in order.
     QueueAll,
     /// The live run is cancelled, and the new run starts after it.
-    Replace,
-}
-
-/// Decides what happens if a task is submitted while another task with the same name is waiting to start. A task with this policy is called
-/// *unique*.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum IfExists {
-    /// The waiting task stays as it is.
-    Keep,
-    /// The new definition and start time replace those of the waiting task.
     Replace,
 }
 
@@ -416,9 +405,6 @@ pub struct TaskStatus {
     pub is_named: bool,
     /// Whether the definition declares parameters. If so, the definition is read for each new run to get the default values.
     pub has_params: bool,
-    /// For a task with an `if_exists` policy: the spool position of the newest request to dequeue it. While that request is in the spool,
-    /// new submissions with the same name are not merged into this task.
-    pub spooled_dequeue: Option<u64>,
     /// Total number of lines ever written to the task's ledger. Only the newest [`crate::limits::LEDGER_LINES_MAX`] lines are kept.
     pub ledger_lines: u64,
     /// Time at which the task ended. Retention counts from this time.

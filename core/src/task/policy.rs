@@ -8,13 +8,12 @@
 
 use super::value::PolicyValue;
 use super::{
-    ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, IfExists, MissedRunPolicy, NotifyRule, OverlapPolicy,
-    Placement, Retention, RetryPolicy, ScheduleKind, TaskSpec,
+    ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, MissedRunPolicy, NotifyRule, OverlapPolicy, Placement,
+    Retention, RetryPolicy, ScheduleKind, TaskSpec,
 };
 use crate::error::Rejection;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
 use crate::run::rate::Rate;
-use crate::schedule::Schedule;
 use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -55,8 +54,6 @@ pub struct Policy {
     pub stop_after: Option<u32>,
     /// Names of the upstream tasks. Each run of this task waits for their runs ([`crate::dependencies::needs`]).
     pub needs: Vec<String>,
-    /// Decides what happens if another task with the same name is waiting to start. If this is set, the task is called unique.
-    pub if_exists: Option<IfExists>,
     /// Policies that are copied into each run.
     pub run: RunPolicy,
 }
@@ -97,7 +94,6 @@ impl Default for Policy {
             parallel: None,
             stop_after: None,
             needs: Vec::new(),
-            if_exists: None,
             run: RunPolicy::default(),
         }
     }
@@ -177,8 +173,6 @@ pub static POLICIES: &[PolicyField] = &[
         "At most LIMIT runs of the tasks in this group at once; the others wait. With `policy.rate`, NAME alone is enough"),
     policy!("rate" "N/D" "10/s" |policy| PolicyValue::Rate(&mut policy.run.rate),
         "At most N starts of `policy.group` in every window of this length: 10/s, 100/m, 5/10s"),
-    policy!("if_exists" "POLICY" "keep" |policy| PolicyValue::IfExists(&mut policy.if_exists),
-        "For a named task that runs once: what happens while another with its name waits. A started one gets a successor, and an ended one frees the name"),
     policy!("require" "K=V" "gpu=yes" |policy| PolicyValue::Labels(&mut policy.run.placement.require),
         "Only on workers with this label; may be repeated"),
     policy!("prefer" "K=V" "disk=ssd" |policy| PolicyValue::Labels(&mut policy.run.placement.prefer),
@@ -417,14 +411,6 @@ impl TaskSpec {
             }
             _ => {}
         }
-        let has_one_time =
-            matches!(self.schedule, Schedule::Now | Schedule::In { .. }) || self.schedule.instant().is_some();
-        if policy.if_exists.is_some() && !(self.name.is_some() && has_one_time) {
-            return Err(invalid(
-                "if_exists",
-                "needs a task with a name that runs once: now, at an instant, or after a delay",
-            ));
-        }
         // By default a downstream task queues all overlapping runs. Each run has its own inputs, so no later run would make up for a
         // skipped run.
         if self.is_chained() && !asks_for("overlap") {
@@ -473,6 +459,7 @@ impl TaskSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::schedule::Schedule;
     use crate::task::EncodedAction;
 
     fn task(pairs: &[(&str, &str)]) -> TaskSpec {
@@ -591,7 +578,6 @@ mod tests {
             [("tries", "1"), ("stop_after", "1")],
             [("tries", "1"), ("rate", "1/s")],
             [("tries", "1"), ("group", "g")],
-            [("tries", "1"), ("if_exists", "keep")],
         ] {
             assert!(settled(get, &pairs, 1).is_err(), "{pairs:?}");
         }

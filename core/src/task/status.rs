@@ -113,14 +113,7 @@ impl TaskStatus {
     /// Whether the task has ended but is kept to reserve its name. Such a task stays until it is dequeued. If the name were free,
     /// reapplying the file that defines the task would run it a second time.
     pub fn is_kept_for_name(&self) -> bool {
-        self.is_named
-            && self.policy.if_exists.is_none()
-            && matches!(self.state, TaskState::Finished | TaskState::Failed)
-    }
-
-    /// Whether the task is [unique](super::IfExists) and is still waiting or running.
-    pub fn is_unfinished_unique(&self) -> bool {
-        self.policy.if_exists.is_some() && (!self.state.is_ended() || self.is_busy())
+        self.is_named && matches!(self.state, TaskState::Finished | TaskState::Failed)
     }
 
     /// Whether the task counts towards its namespace's limit on the number of tasks.

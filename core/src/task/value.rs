@@ -1,8 +1,6 @@
 //! Parses the values of policies from text, and formats them as text.
 
-use super::{
-    ConcurrencyGroup, DeliveryGuarantee, IfExists, MissedRunPolicy, NotifyRule, OverlapPolicy, PolicyValueKind,
-};
+use super::{ConcurrencyGroup, DeliveryGuarantee, MissedRunPolicy, NotifyRule, OverlapPolicy, PolicyValueKind};
 use crate::limits::{
     CATCH_UP_MAX, CHILDREN_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NEEDS_MAX, NOTIFY_URL_BYTES_MAX,
     RECEIVERS_MAX,
@@ -39,7 +37,6 @@ pub(super) enum PolicyValue<'a> {
     Lease(&'a mut Option<u64>),
     Group(&'a mut Option<ConcurrencyGroup>),
     Rate(&'a mut Option<Rate>),
-    IfExists(&'a mut Option<IfExists>),
     Labels(&'a mut BTreeMap<String, String>),
     Notify(&'a mut Vec<NotifyRule>),
     /// Task names. One string may contain several names, separated by commas.
@@ -60,7 +57,6 @@ impl PolicyValue<'_> {
             }
             PolicyValue::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
             PolicyValue::Delivery(_) => PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>()),
-            PolicyValue::IfExists(_) => PolicyValueKind::Word(keywords_with_help::<IfExists>()),
             PolicyValue::Labels(_) => PolicyValueKind::Map,
             PolicyValue::Notify(_) | PolicyValue::Tasks(_) => PolicyValueKind::List,
             _ => PolicyValueKind::Text,
@@ -86,7 +82,6 @@ impl PolicyValue<'_> {
             }
             PolicyValue::Lease(lease) => return lease.iter().copied().map(format_duration).collect(),
             PolicyValue::Rate(rate) => return rate.iter().map(Rate::to_string).collect(),
-            PolicyValue::IfExists(rule) => return rule.iter().map(|rule| to_keyword(*rule).to_owned()).collect(),
             PolicyValue::Group(Some(group)) if group.limit == ConcurrencyGroup::UNLIMITED => group.name.clone(),
             PolicyValue::Group(group) => {
                 return group.iter().map(|group| format!("{}:{}", group.name, group.limit)).collect();
@@ -143,7 +138,6 @@ impl PolicyValue<'_> {
             PolicyValue::Rate(rate) => {
                 *rate = Some(Rate::parse(text).ok_or_else(|| not("a number of starts per duration of at most 31d"))?);
             }
-            PolicyValue::IfExists(rule) => *rule = Some(parse_keyword(text)?),
             PolicyValue::Group(group) if is_valid_name(text) && !text.contains([':', ',']) => {
                 let (name, limit) = (text.to_owned(), ConcurrencyGroup::UNLIMITED);
                 *group = Some(ConcurrencyGroup { name, limit });
@@ -229,13 +223,6 @@ impl Keyword for DeliveryGuarantee {
     const ALL: &'static [(Self, &'static str, &'static str)] = &[
         (DeliveryGuarantee::AtLeastOnce, "at-least-once", "Try again: two starts are better than none"),
         (DeliveryGuarantee::AtMostOnce, "at-most-once", "Never start twice"),
-    ];
-}
-
-impl Keyword for IfExists {
-    const ALL: &'static [(Self, &'static str, &'static str)] = &[
-        (IfExists::Keep, "keep", "The waiting task stays as it is"),
-        (IfExists::Replace, "replace", "It gets the new definition and time"),
     ];
 }
 

@@ -162,7 +162,6 @@ fn status() -> TaskStatus {
         outcome_records: 2,
         is_named: true,
         has_params: true,
-        spooled_dequeue: Some(7),
         failed_kept: 1,
         ledger_lines: 6,
         ended_at: None,
@@ -496,7 +495,6 @@ fn encodings_match_the_golden_files() {
     starts.hold(t(2), 3);
     assert_golden::<sched_core::run::queue::QueueCounts>(Kind::QueueCounts, &[1, 2, 3, 4]);
     assert_golden(Kind::StartLog, &starts);
-    assert_golden(Kind::UniqueTasks, &vec![TaskId(7), TaskId(9)]);
     assert_golden(Kind::NameEntry, &TaskId(7));
     assert_golden(Kind::WorkerEntry, &SESSION);
     assert_golden(Kind::JournalEntry, &SESSION);

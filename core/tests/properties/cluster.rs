@@ -99,8 +99,6 @@ impl Definition {
 #[derive(Default)]
 pub(crate) struct Effects {
     pub(crate) is_refused: bool,
-    /// The task in the reply.
-    pub(crate) submitted: Option<u64>,
     /// Runs that have ended, and whether each has finished. Their records may be gone already.
     pub(crate) ended: Vec<(RunKey, bool)>,
     /// Those of them that were cancelled.
@@ -113,9 +111,6 @@ pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
     let mut effects = Effects::default();
     for outcome in runner.take_outcomes() {
         effects.is_refused |= outcome.reply.is_err();
-        if let Ok(sched_core::Reply::Task { id, .. }) = outcome.reply {
-            effects.submitted = Some(id.0);
-        }
         for effect in outcome.effects {
             match effect {
                 LeaderHint::RunClosed { run, state } => {

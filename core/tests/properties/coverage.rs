@@ -14,9 +14,8 @@ type Pair = (&'static str, &'static str);
 const TIMINGS: [(Timing, &str); 2] = [(Timing::Overtaken, "overtaken"), (Timing::Repeated, "repeated")];
 
 /// Verbs and policies that are refused for some kinds of schedule, or with others.
-const IMPOSSIBLE: [(&str, &[&str]); 5] = [
+const IMPOSSIBLE: [(&str, &[&str]); 4] = [
     ("rate", &["each_worker", "parallel", "stop_after"]),
-    ("if_exists", &["every", "cron", "rrule", "manual", "after", "after_each", "needs", "backfill", "submit-again"]),
     ("needs", &["now", "at", "before", "manual", "after", "after_each"]),
     ("backfill", &["now", "at", "before", "manual", "after", "after_each"]),
     ("move", &["now", "cron", "manual", "after_each"]),

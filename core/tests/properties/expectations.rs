@@ -51,8 +51,6 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     newest_run_is_kept,
     group_keeps_its_limit,
     rate_holds_in_every_window,
-    unique_tasks_never_run_together,
-    unique_call_has_a_start_ahead,
     group_with_capacity_blocks_nothing,
     group_serves_regular_runs_first,
     retry_starts_a_waiting_run,
@@ -677,9 +675,7 @@ fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
         let exported = || state.tasks.iter().filter(|(_, task)| task.state != "TERMINATED");
         // An id means nothing in another cluster.
         let has_id = |word: String| word.split(',').any(|parent| !parent.contains('/'));
-        if exported().any(|(_, task)| {
-            task.name.is_none() || task.is_unique() || task.definition.parents_word().is_some_and(has_id)
-        }) {
+        if exported().any(|(_, task)| task.name.is_none() || task.definition.parents_word().is_some_and(has_id)) {
             return Ok(());
         }
         let copy = state.records.export_to_empty_cluster(exported().map(|(id, _)| *id).collect(), state.now);
@@ -722,8 +718,7 @@ fn same_definition_changes_nothing(trace: &Trace) -> Verdict {
 /// Retention deletes neither the newest run of a task that can still run or stays for its name, nor a run at the end of its `retry`.
 fn newest_run_is_kept(trace: &Trace) -> Verdict {
     let mut retried: BTreeSet<RunKey> = BTreeSet::new();
-    let stays =
-        |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED" && !task.is_unique();
+    let stays = |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED";
     for_each_event(trace, |event| {
         retried.extend(event.run().filter(|_| event.is_accepted("retry")));
         for (id, _, task) in event.tasks().filter(|(.., task)| stays(task) && event.verb != "delete-history") {
@@ -779,34 +774,6 @@ fn rate_holds_in_every_window(trace: &Trace) -> Verdict {
             times.push(event.after.now);
             times.retain(|at| event.after.now - at < window_ms);
             ensure!(times.len() <= most as usize, "group {group} has starts at {times:?}");
-        }
-        Ok(())
-    })
-}
-
-/// Two unique tasks with one name execute together only if an operator has revived one of them, or one had a LOST run.
-fn unique_tasks_never_run_together(trace: &Trace) -> Verdict {
-    let mut ended: BTreeSet<u64> = BTreeSet::new();
-    for_each_event(trace, |event| {
-        let mut names = BTreeSet::new();
-        for (id, task) in event.after.tasks.iter().filter(|(_, task)| task.is_unique()) {
-            if event.after.runs_of(*id).all(|(_, run)| run.phase != Phase::Executing) {
-                ended.extend(task.has_ended().then_some(id));
-            } else if !ended.contains(id) {
-                ensure!(names.insert((&task.namespace, &task.name)), "task {id} executes beside its predecessor");
-            }
-        }
-        Ok(())
-    })
-}
-
-/// The answer to a call with `--if-exists` is a task that has yet to start.
-fn unique_call_has_a_start_ahead(trace: &Trace) -> Verdict {
-    for_each_event(trace, |event| {
-        if let Some(id) = event.task.filter(|_| event.is_accepted("submit") && event.line.contains("if_exists")) {
-            let task = &event.after.tasks[&id];
-            let waits = event.after.runs_of(id).any(|(_, run)| !has_started(run) && !run.has_ended());
-            ensure!(waits || task.next.is_some() || task.state == "SPOOLED", "task {id} will not start");
         }
         Ok(())
     })

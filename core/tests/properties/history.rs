@@ -34,7 +34,6 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("priority", &["-5", "7"]),
     ("group", &["g:1", "g:1", "g:2", "g:3", "h:1"]),
     ("rate", &["1/2s", "2/2s"]),
-    ("if_exists", &["keep", "replace"]),
     ("require", &["gpu=yes"]),
     ("prefer", &["gpu=yes"]),
     ("each_worker", &["true"]),
@@ -176,7 +175,6 @@ pub(crate) fn generate(seed: u64) -> History {
         &["each_worker", "parallel", "stop_after"],
         &["keep_for"],
         &["group", "rate"],
-        &["if_exists"],
         &["needs"],
         &["needs", "keep_for", "keep_finished"],
     ]);
@@ -185,7 +183,6 @@ pub(crate) fn generate(seed: u64) -> History {
         together.contains(name) || rng.one_in(if is_central { 2 } else { share })
     });
     let mut generator = Generator {
-        is_about_names: together.contains(&"if_exists"),
         is_about_needs: together.contains(&"needs"),
         policies: policies.copied().collect(),
         scale: rng.one_of(SCALES),
@@ -218,8 +215,6 @@ struct Generator {
     slots: u64,
     /// Whether most tasks recur, so that they can need each other.
     is_about_needs: bool,
-    /// Whether tasks run once and share few names, so that unique ones meet.
-    is_about_names: bool,
     policies: Vec<(&'static str, &'static [&'static str])>,
 }
 
@@ -234,11 +229,7 @@ impl Generator {
             choice: self.rng.below(60) as usize,
             flag: self.rng.one_in(3),
             duration_ms: self.duration_ms(),
-            name: if self.is_about_names {
-                self.rng.one_of(["a", "a", "a", "b"])
-            } else {
-                self.rng.one_of(["a", "b", "c", "d", "e", "f", "g", "-"])
-            },
+            name: self.rng.one_of(["a", "b", "c", "d", "e", "f", "g", "-"]),
             schedule: match verb {
                 "submit" | "update-schedule" => self.schedule(slot),
                 _ => Words::new(),
@@ -274,7 +265,6 @@ impl Generator {
         let (unit, cron, rule) = self.scale;
         let others: Vec<_> = (0..self.slots).filter(|s| *s != slot && namespace_of(*s) == namespace_of(slot)).collect();
         let kind = match self.rng.below(8) {
-            _ if self.is_about_names => self.rng.one_of(["now", "now", "at", "before"]),
             0 => "every",
             2.. if self.is_about_needs && !self.rng.one_in(6) => self.rng.one_of(["every", "every", "cron", "rrule"]),
             1 => "after_each",
@@ -322,10 +312,7 @@ impl Generator {
     fn all_policies(&mut self) -> Words {
         let mut words = Words::new();
         for (name, values) in self.policies.clone() {
-            if name == "needs" && self.is_about_needs
-                || name == "if_exists" && self.is_about_names
-                || !self.rng.one_in(4)
-            {
+            if name == "needs" && self.is_about_needs || !self.rng.one_in(4) {
                 words.insert(name, self.value(values));
             }
         }

@@ -76,10 +76,6 @@ impl Task {
         matches!(self.state, "FINISHED" | "FAILED" | "TERMINATED")
     }
 
-    pub(crate) fn is_unique(&self) -> bool {
-        self.definition.states("if_exists")
-    }
-
     /// Whether it has left the spool and has not ended.
     pub(crate) fn is_active(&self) -> bool {
         matches!(self.state, "QUEUED" | "RUNNING")

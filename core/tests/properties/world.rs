@@ -200,7 +200,7 @@ impl World {
             verb,
             timing: self.timing,
             line,
-            task: task.or(created.copied()).or(effects.submitted),
+            task: task.or(created.copied()),
             is_repetition: false,
             effects,
             before,
@@ -301,11 +301,7 @@ impl World {
         if self.send(step.verb, task, line)
             && let (Some(file), Some(id)) = (file, self.events[first].task)
         {
-            let has_joined = step.verb == "submit" && self.events[first].before.tasks.contains_key(&id);
-            if !has_joined || file.policies["if_exists"] == "replace" {
-                self.files.retain(|_, other| other.id != id);
-                self.files.insert(step.slot, File { id, ..file });
-            }
+            self.files.insert(step.slot, File { id, ..file });
         }
     }
 
@@ -317,15 +313,12 @@ impl World {
         let line = match step.verb {
             "submit" => {
                 let old = self.files.get(&step.slot).and_then(|file| self.state.tasks.get(&file.id));
-                if old.is_some_and(|task| !task.has_ended() && !task.is_unique()) {
+                if old.is_some_and(|task| !task.has_ended()) {
                     return None;
                 }
                 let mut policies = self.resolve_needs(step);
                 let recurs = ["every", "cron", "rrule"].iter().any(|key| step.schedule.contains_key(key));
                 policies.retain(|name, value| !value.is_empty() && (recurs || *name != "needs"));
-                if step.name == "-" || !["now", "at"].iter().any(|key| step.schedule.contains_key(key)) {
-                    policies.remove("if_exists");
-                }
                 return self.plan_submit(File {
                     id: 0,
                     namespace,
@@ -353,9 +346,7 @@ impl World {
         let (records, now) = (&self.state.records, self.now);
         let mut file = self.read_file(step.slot)?;
         let id = file.id;
-        if step.verb == "submit-again"
-            && (file.name == "-" || file.is_dequeued || file.policies.contains_key("if_exists"))
-        {
+        if step.verb == "submit-again" && (file.name == "-" || file.is_dequeued) {
             return None;
         }
         let Some(task) = self.state.tasks.get(&id) else {
@@ -672,13 +663,6 @@ impl World {
                 Phase::Blocked => run.rate_timer,
                 _ => None,
             });
-            // A unique task that was run by hand gets a successor before its own time has come.
-            let tasks = &self.state.tasks;
-            let predecessors = tasks.iter().filter(|(id, task)| {
-                let mut later = tasks.range(**id + 1..);
-                task.is_unique() && later.any(|(_, other)| other.name == task.name && other.state == "RUNNING")
-            });
-            let delays = delays.chain(predecessors.filter_map(|(_, task)| task.next));
             let end = delays.max().unwrap_or(self.now).max(self.now);
             // The leader stalls only once. Each stall makes catch-up runs, whose delays would hold up a backfill for ever.
             for _ in (0..STOPS_MAX).filter(|_| has_stalled) {

@@ -50,7 +50,6 @@ impl World {
         for _ in 0..4 {
             let other = self.spec();
             (spec.policy, spec.action) = (other.policy, other.action);
-            spec.policy.unset("if_exists");
             if default_resolved_policy(&spec).run.each_worker {
                 break;
             }

@@ -89,10 +89,7 @@ impl World {
     fn spec(&mut self) -> TaskSpec {
         let at = self.future_time();
         let parents = self.rng.below(3);
-        let is_unique = self.rng.one_in(4);
         let schedule = match self.rng.below(6) {
-            0 | 1 if is_unique => Schedule::At(at),
-            _ if is_unique => Schedule::Now,
             5 => Schedule::After {
                 each: self.rng.one_in(2),
                 parents: (0..=parents).map(|_| self.task_ref()).collect(),
@@ -120,9 +117,6 @@ impl World {
                 set("group", "g0".to_owned());
                 set("rate", self.rng.one_of(["1/5s", "2/5s", "1/s"]).to_owned());
             }
-        }
-        if is_unique {
-            set("if_exists", self.rng.one_of(["keep", "replace"]).to_owned());
         }
         // Also those that are new.
         for policy in POLICIES.iter().filter(|policy| parse_duration(policy.example).is_ok()) {
@@ -160,11 +154,7 @@ impl World {
         TaskSpec {
             bounds,
             namespace: if self.rng.one_in(10) { "shop" } else { "default" }.into(),
-            name: if is_unique {
-                Some(self.rng.one_of(["n0", "unique", "unique"]).to_owned())
-            } else {
-                self.rng.one_in(2).then(|| format!("n{}", self.rng.below(6)))
-            },
+            name: self.rng.one_in(2).then(|| format!("n{}", self.rng.below(6))),
             labels: BTreeMap::from([("l".to_owned(), self.rng.below(3).to_string())]),
             policy,
             ..TaskSpec::new(schedule, action)

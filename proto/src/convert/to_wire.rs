@@ -11,7 +11,7 @@ use crate::v1;
 use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::SpoolOp;
-use sched_core::explain::{describe_predecessor, describe_worker_requirements};
+use sched_core::explain::describe_worker_requirements;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::jobs::{CallStage, Sweep, SweepAction};
 use sched_core::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
@@ -457,7 +457,7 @@ fn run_state_reason(run: &Run, state: RunState) -> String {
     let wanted = describe_worker_requirements(run);
     match (state, &run.policy.group) {
         (RunState::Pending(Needing { .. }), _) => "waiting for the runs that it needs".to_owned(),
-        (RunState::Pending(Successor), _) => format!("waiting for {}", describe_predecessor(run)),
+        (RunState::Pending(Successor), _) => "waiting for an earlier call with the same key".to_owned(),
         _ if run.reason != RunReason::None => run.reason.to_string(),
         (RunState::Expanded, _) => run.children.unwrap_or_default().to_string(),
         (RunState::Pending(Ready), _) if !wanted.is_empty() => format!("waiting for a worker{wanted}"),

@@ -1,4 +1,4 @@
-//! Rates, unique tasks, and the failures of queues.
+//! Rates, and the failures of queues.
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text, wait_for_explanation};
 use anyhow::{Result, ensure};
@@ -37,29 +37,6 @@ fn retry_after_holds_the_group() {
         cluster.enqueue(&flags).await?;
         wait_for_explanation(cluster, "2:1", "because of a Retry-After").await?;
         ensure!(server.requests().len() == 1);
-        Ok(())
-    });
-}
-
-#[test]
-fn unique_tasks_are_submitted_but_never_applied() {
-    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let job = |payload| json!({ "name": "a", "schedule": { "in": "1h" }, "action": { "queue": "q", "payload": [payload] } });
-        let batch = post(cluster, "/v1/batch?if_exists=replace", &json!([job("first"), job("second")])).await?;
-        let kept = post(cluster, "/v1/tasks?if_exists=keep", &job("third")).await?;
-        ensure!(batch["results"][1]["id"] == 1 && kept["id"] == 1, "{batch} {kept}");
-        let flags = ["enqueue", "--name", "a", "--if-exists", "replace", "--sample", "ok"];
-        cluster.cli_ok(&[&flags[..], &["--dry-run"]].concat()).await?;
-        let task = cluster.json(&["get", "a"]).await?;
-        ensure!(task.to_string().contains("second"), "{task}");
-        ensure!(cluster.count(&["export"]).await? == 0);
-        for id in ["1", "2"] {
-            ensure!(cluster.cli_ok(&flags).await?.trim() == id);
-            cluster.wait_for_state(id, "FINISHED", EVENT_TIMEOUT).await?;
-        }
-        let file = json!({ "action": { "sample": "ok" }, "policy": { "if_exists": "keep" }, "name": "a" });
-        let refused = cluster.nodes[0].http(("PUT", "/v1/tasks/a"), &[], &file.to_string()).await?;
-        ensure!(refused.body.contains("each time that it is applied"), "{}", refused.body);
         Ok(())
     });
 }

@@ -162,8 +162,8 @@ async fn submit(cluster: &Cluster, clock: &Clock, number: usize) -> Result<Submi
         [(Delivery::AtLeastOnce, "at-least-once"), (Delivery::AtMostOnce, "at-most-once")][number % 2];
     let (key, asked_at_ms) = (format!("job-{number}"), clock.now_ms());
     let task = cluster
-        // A key makes the job exclusive.
-        .enqueue(&["--name", &key, "--if-exists", "keep", "--queue", "q", "--delivery", word])
+        // A concurrency limit makes the run exclusive.
+        .enqueue(&["--name", &key, "--group", &format!("{key}:1"), "--queue", "q", "--delivery", word])
         .await?;
     let (answer, plan) = (Answer::Accepted { task, at_ms: clock.now_ms() }, checker::Plan::Times(vec![asked_at_ms]));
     let task = json!({"key": key, "asked_at_ms": asked_at_ms, "answer": answer, "delivery": delivery, "lease_ms": 10_000, "plan": plan});

@@ -13,7 +13,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use sched_core::ids::TaskRef;
 use sched_core::run::queue::ACTION_KIND_QUEUE_PREFIX;
-use sched_core::task::{PolicySpec, ScheduleKind};
+use sched_core::task::ScheduleKind;
 use sched_core::{Rejection, Timestamp};
 use sched_document::request::{Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause, Time};
 use sched_document::view::{AppliedTaskView, OccurrenceView, RevisionView, TaskDetails, list_occurrences_newest_first};
@@ -41,11 +41,11 @@ pub(super) fn routes() -> Vec<Route> {
             .query_struct(|input, filter: ListTasks| Ok(filter.to_message(&input.request_scope())?))
             .pages("tasks")
             .with_namespace_parameter(NAMESPACE_FILTER),
-        route!(POST "/tasks" [Submit] submit(query: SubmitQuery) => v1::TaskReply, "Accepts a task")
+        route!(POST "/tasks" [Submit] submit => v1::TaskReply, "Accepts a task")
             .with_namespace_parameter(NAMESPACE_OF_NAMES)
             .with_body_kind(BodyKind::Task),
         // The path is not `/tasks/batch`, because that would clash with a task named `batch`.
-        route!(POST "/batch" [SubmitMany] submit_batch(query: SubmitQuery) => v1::TaskReply,
+        route!(POST "/batch" [SubmitMany] submit_batch => v1::TaskReply,
             "Accepts a list of up to 1000 tasks, each on its own")
         .with_namespace_parameter(NAMESPACE_OF_NAMES)
         .with_body_kind(BodyKind::Tasks),
@@ -156,27 +156,8 @@ fn created_response<T: Serialize>(location: String, value: &T) -> Response {
     (StatusCode::CREATED, [(header::LOCATION, location)], json_response(value)).into_response()
 }
 
-#[derive(Deserialize, JsonSchema)]
-struct SubmitQuery {
-    /// Default for `policy.if_exists` in named tasks that do not set it: keep or replace
-    if_exists: Option<String>,
-}
-
-impl SubmitQuery {
-    fn apply_to(&self, tasks: &mut [Task]) -> Result<(), Rejection> {
-        let policy = PolicySpec::parse(self.if_exists.iter().map(|rule| ("if_exists", rule)))?;
-        for Task { spec, .. } in tasks {
-            if spec.name.is_some() && !spec.is_unique() {
-                spec.policy.merge(&policy);
-            }
-        }
-        Ok(())
-    }
-}
-
-async fn submit(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
-    let mut task = read_task(input).await?;
-    query.apply_to(std::slice::from_mut(&mut task))?;
+async fn submit(input: &ParsedRequest) -> HandlerResult {
+    let task = read_task(input).await?;
     // Do not compute warnings for one-shot tasks in a queue, because programs submit them at a high rate and nobody reads the warnings.
     let is_bulk = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
         && task.spec.action.queue.as_ref().is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
@@ -186,9 +167,8 @@ async fn submit(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
     Ok(created_response(format!("tasks/{}", reply.id), &reply))
 }
 
-async fn submit_batch(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
-    let mut tasks = read_tasks(input, input.take_documents()).await?;
-    query.apply_to(&mut tasks)?;
+async fn submit_batch(input: &ParsedRequest) -> HandlerResult {
+    let tasks = read_tasks(input, input.take_documents()).await?;
     let numbered = tasks.iter().enumerate();
     let items = numbered.map(|(index, task)| build_submit_request(task, &input.key, Some(index))).collect();
     let reply = input.call_grpc(v1::SubmitManyRequest { items }).await?;

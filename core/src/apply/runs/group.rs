@@ -9,7 +9,7 @@ use crate::apply::workers::worker::is_drained;
 use crate::error::StorageFault;
 use crate::limits;
 use crate::plan::WorkerRequirements;
-use crate::run::WaitReason::{Absent, Blocked, Needing, Paused, Ready, Successor};
+use crate::run::WaitReason::{Absent, Blocked, Needing, Paused, Ready};
 use crate::run::{Run, RunState};
 use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run, keys};
 use crate::task::TaskStatus;
@@ -29,9 +29,6 @@ impl ApplyContext<'_> {
         if run.has_unmet_needs() {
             let until = self.end_of_wait_for_needs(status, run);
             return Ok(RunState::Pending(Needing { until }));
-        }
-        if self.has_predecessor(run.id.task, status)? {
-            return Ok(RunState::Pending(Successor));
         }
         if status.pause.is_some() {
             return Ok(RunState::Pending(Paused));

@@ -11,7 +11,7 @@ use super::retry::insert_sorted;
 use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
-use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready};
 use crate::run::reason::StopReason;
 use crate::run::{Run, RunOrigin, RunState};
 use crate::task::{OverlapPolicy, TaskStatus};
@@ -134,7 +134,7 @@ impl ApplyContext<'_> {
         for number in status.live.clone().into_iter().rev() {
             let old = self.listed_run(RunId::new(task, number))?;
             let mut new = old.clone();
-            let is_due = matches!(old.state, RunState::Pending(Ready | Blocked | Paused | Successor));
+            let is_due = matches!(old.state, RunState::Pending(Ready | Blocked | Paused));
             if is_due && self.defer_if_overlapping(status, &mut new)? {
                 self.update_run(&old, &new)?;
             }

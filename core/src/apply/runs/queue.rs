@@ -45,8 +45,6 @@ pub(crate) fn settle(
 /// Retries or dismisses a task. Returns whether the task will run again.
 fn settle_task(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
-    // Do not retry a task if a later task has reused its name, because running with the old arguments could undo the later task's work.
-    let retries = retries && !ctx.is_superseded(id, &old)?;
     let run_again = || match old.runs_created {
         // The task was missed and has no run to retry, so trigger a new run.
         0 => trigger_now(ctx, id, &[], None),

@@ -6,7 +6,7 @@ use crate::command::{Reply, SpoolAction};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::RunState;
 use crate::run::reason::{NoRunReason, StopReason};
-use crate::task::{NextRun, TaskState, TaskStatus};
+use crate::task::{NextRun, TaskState};
 
 const DEQUEUED_ADVICE: &str = "it was already dequeued";
 
@@ -16,10 +16,6 @@ pub(crate) fn dequeue(ctx: &mut ApplyContext<'_>, task: &TaskRef, kill: bool) ->
     reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
     // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel calls that were made after it.
     if ctx.is_spooling() && status.job.is_none() {
-        if status.is_unfinished_unique() {
-            let marked = TaskStatus { spooled_dequeue: Some(ctx.meta.spool_tail), ..status.clone() };
-            ctx.update_status(id, &status, &marked)?;
-        }
         ctx.spool(SpoolAction::Dequeue { task: id, kill });
         return Ok(with_dependents(task_reply(id, ctx.task(id)?.spec.name, &status), ctx.dependent_names(id)?));
     }

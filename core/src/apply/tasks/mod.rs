@@ -8,5 +8,4 @@ pub(crate) mod pause;
 pub(crate) mod search;
 pub(crate) mod spool;
 pub(crate) mod submit;
-pub(crate) mod unique;
 pub(crate) mod update;

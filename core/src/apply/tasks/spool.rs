@@ -5,13 +5,13 @@ use super::{dequeue, submit};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::trigger;
 use crate::command::{LeaderHint, Reply, SpoolAction, SpoolOp, SpoolReleaseItem};
-use crate::error::Rejection;
+use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLineContent, SpoolFailure};
 use crate::ids::TaskId;
 use crate::limits;
 use crate::run::reason::NoRunReason;
 use crate::tables::Key;
-use crate::task::{NextRun, OverlapPolicy, TaskState, TaskStatus};
+use crate::task::{NextRun, OverlapPolicy, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Applies the oldest spooled operations, in order, with the run times that the leader recomputed.
@@ -130,6 +130,16 @@ impl ApplyContext<'_> {
     pub(crate) fn reject_if_shut_down(&self) -> Result<(), Rejection> {
         if self.meta.shutdown.is_some() {
             return Err(Rejection::wrong_state("the scheduler", "shut down", "start it first"));
+        }
+        Ok(())
+    }
+
+    /// Frees the name of a task, unless a later task has taken it.
+    pub(crate) fn free_name(&mut self, id: TaskId, spec: &TaskSpec) -> Result<(), StorageFault> {
+        if let Some(key) = spec.name.as_ref().map(|name| Key::Name(&spec.namespace, name))
+            && self.get(&key)? == Some(id)
+        {
+            self.delete(&key);
         }
         Ok(())
     }

@@ -35,14 +35,16 @@ pub(crate) fn submit(
     ctx.require_task_channels(policy)?;
     let id = TaskId(ctx.meta.last_task + 1);
     ctx.check_needs(id, spec, policy, None)?;
-    if let Some(reply) = ctx.claim_name(id, spec, policy, first)? {
-        return Ok(reply);
+    if let Some(name) = &spec.name {
+        let key = Key::Name(&spec.namespace, name);
+        if let Some(by) = ctx.get(&key)? {
+            return Err(Rejection::NameTaken { name: name.clone(), by }.into());
+        }
+        ctx.put(&key, &id);
     }
-    // Check the quota only after `claim_name`, which returns early for an existing task. Otherwise, reapplying a task file could fail the
-    // quota check for tasks that already exist.
+    // Check the quota after the name, so that the caller learns that its task exists already.
     ctx.require_task_quota(&spec.namespace)?;
-    let keeps_name = spec.name.is_some() && policy.if_exists.is_none();
-    if keeps_name && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
+    if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
         let (kept, most) = (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
         if kept >= most {
             let problem = format!(

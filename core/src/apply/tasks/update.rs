@@ -47,11 +47,6 @@ pub(crate) fn update(
         });
     }
     check_update(ctx, id, &old, &stored, spec, next.is_some())?;
-    let unique_name = |spec: &TaskSpec, policy: &Policy| policy.if_exists.map(|_| spec.name.clone());
-    if unique_name(spec, policy) != unique_name(&stored.spec, &old.policy) {
-        let problem = "cannot be added or removed, and its task cannot be renamed; enqueue a new one";
-        return Err(Rejection::invalid("policy.if_exists", problem).into());
-    }
     ctx.check_needs(id, spec, policy, Some((&stored.spec, &old.policy)))?;
     ctx.rename_in_needs(&stored.spec, spec)?;
     let waits_for = resolve_new_upstreams(ctx, id, &old, spec, next.is_some())?;

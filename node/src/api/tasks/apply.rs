@@ -72,7 +72,6 @@ async fn plan_definition_change(
     now: Timestamp,
 ) -> Result<ApplyPlan, ApiError> {
     let (wanted, stored) = load_requested_and_stored_task(api, call, now).await?;
-    let stored = exclude_unique_tasks(call, &wanted.spec, stored)?;
     check_preconditions(call, stored.as_ref())?;
     let is_parent_alive =
         |parent: &TaskRef| is_created_before(call, parent) || task_exists_and_has_not_ended(api, parent);
@@ -146,29 +145,6 @@ async fn load_requested_and_stored_task(
         None => None,
     };
     Ok((wanted, stored))
-}
-
-/// Returns the stored task that the request changes, if any. Rejects a request that would create a unique task (a task with the `if_exists`
-/// policy). The cluster forgets such a task after it ends, so applying the same task file a second time would run the task again.
-fn exclude_unique_tasks(
-    call: &ApplyRequest,
-    wanted: &TaskSpec,
-    stored: Option<TaskSnapshot>,
-) -> Result<Option<TaskSnapshot>, Rejection> {
-    let is_unique = wanted.is_unique();
-    // Once a unique task has ended, a new task may reuse its name.
-    let has_freed_name =
-        |stored: &TaskSnapshot| stored.status.policy.if_exists.is_some() && stored.status.state.is_ended();
-    let is_by_id = matches!(call.task, Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(_)) }));
-    match stored.filter(|stored| is_by_id || !has_freed_name(stored)) {
-        // This call is the dry run of a `Submit`, which may create a unique task.
-        _ if is_unique && call.dry_run && call.generation == Some(0) => Ok(None),
-        None if is_unique => Err(Rejection::invalid(
-            "policy.if_exists",
-            "would run the task each time that it is applied; omit it, or submit the task with flags or POST",
-        )),
-        stored => Ok(stored),
-    }
 }
 
 fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Result<(), ApiError> {

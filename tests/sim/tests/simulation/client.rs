@@ -346,9 +346,12 @@ impl Client {
     async fn submit_to_queue(&mut self) {
         self.submitted += 1;
         let (mark, asked_ms) = (format!("{}-{}", self.name, self.submitted), self.env.now_ms());
+        // Only calls have keys.
+        let job =
+            Some(random_job(&mut self.chance)).filter(|job| !["keep", "replace"].contains(job)).unwrap_or("single");
         let request = SubmitRequest {
             request: self.new_request_key(),
-            task: Some(task_in_queue(random_job(&mut self.chance), mark.clone())),
+            task: Some(task_in_queue(job, mark.clone())),
             ..SubmitRequest::default()
         };
         let submit = move |mut client: SchedulerClient<Channel>| {

@@ -30,7 +30,7 @@ pub(crate) fn random_job(chance: &mut SeededRng) -> &'static str {
 
 /// Returns a call of a job. Its arguments are the job's name as a JSON string.
 pub(crate) fn new_call(job: &str) -> NewCall {
-    let key = task_in_queue(job, String::new()).name;
+    let key = (matches!(job, "keep" | "replace") && !env().has_mutant(Mutant::KeyDropped)).then(|| job.to_owned());
     let (args, replace) = (format!("{job:?}").into(), key.as_deref() == Some("replace"));
     NewCall { job: format!("{APP}.{job}"), args, key, replace, ..NewCall::default() }
 }
@@ -38,8 +38,7 @@ pub(crate) fn new_call(job: &str) -> NewCall {
 /// Returns the request with which a worker publishes all jobs.
 pub(crate) fn publish_request() -> ApplyAppRequest {
     let define = |job: &str| {
-        let mut policy = task_in_queue(job, String::new()).policy;
-        policy.retain(|param| param.key != "if_exists");
+        let policy = task_in_queue(job, String::new()).policy;
         let action = WorkerAction { queue: QUEUE.to_owned(), ..WorkerAction::default() };
         TaskSpec {
             name: Some(format!("{APP}.{job}")),
@@ -57,17 +56,13 @@ pub(crate) fn publish_request() -> ApplyAppRequest {
 /// Returns a task that does the work of one call of a job.
 pub(crate) fn task_in_queue(job: &str, mark: String) -> TaskSpec {
     let rate = RATE_PER_SECOND * if env().has_mutant(Mutant::RateRaised) { 10 } else { 1 };
-    let (name, policy) = match job {
-        "rated" => (None, vec![Param::new("group", job), Param::new("rate", format!("{rate}/s"))]),
-        "single" => (None, vec![Param::new("group", "single:1")]),
-        "keep" | "replace" if !env().has_mutant(Mutant::KeyDropped) => {
-            (Some(job.to_owned()), vec![Param::new("if_exists", job)])
-        }
-        _ => (None, Vec::new()),
+    let policy = match job {
+        "rated" => vec![Param::new("group", job), Param::new("rate", format!("{rate}/s"))],
+        "single" => vec![Param::new("group", "single:1")],
+        _ => Vec::new(),
     };
     let action = WorkerAction { queue: QUEUE.to_owned(), payload: job.to_owned().into(), ..WorkerAction::default() };
     TaskSpec {
-        name,
         description: mark,
         schedule: Some(Schedule { form: Some(Form::Now(NowSchedule {})) }),
         action: Some(Action { kind: Some(action::Kind::Worker(action)) }),
