@@ -98,12 +98,12 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         # The workers print a traceback for each failure.
         log = stack.enter_context((tmp_path / "workers.log").open("w"))
 
-        def deploy(version: str, slots: int) -> Process:
-            command = [sys.executable, "-m", "sched_client", "worker", "jobs:app", "--processes=1", f"--slots={slots}", "--prefetch=100"]
+        def deploy(version: str) -> Process:
+            command = [sys.executable, "-m", "sched_client", "worker", "jobs:app", "--processes=1", "--slots=1", "--prefetch=100"]
             return stack.enter_context(Process(command, env | {"VERSION": version}, cwd=tmp_path, stdout=log, stderr=log))
 
         # Each error sends an alert of its own.
-        old = deploy("bad", slots=1)
+        old = deploy("bad")
         python(f"app.enqueue_many(charge.prepare(order) for order in range({FAILING + FLOOD}))")
         check_other_job()
         eventually("the calls fail, and others reach the API", lambda: job()["failed"] == FAILING and charged(), BACKLOG_LIMIT)
@@ -125,8 +125,8 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         calls = schedcli("runs shop.charge --error KeyError --limit 3")
         assert calls.count('{"order":') == 3 and "TimeoutError" not in calls
 
-        # The alert has the command that retries its calls. Retried calls are not prefetched, so only slots let them share log entries.
-        deploy("mended", slots=64)
+        # The alert has the command that retries its calls.
+        deploy("mended")
         eventually("both versions serve the job", lambda: job()["workers"] == 2)
         advice = alerted("opened", "TimeoutError")[0]["advice"].split("`")[1]
         assert advice.split()[-1] in details

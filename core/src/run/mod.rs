@@ -495,8 +495,8 @@ impl Run {
     /// Whether the run may be prefetched. A prefetched run is assigned to a worker that has no free slot, and waits on that worker.
     ///
     /// The cluster does not learn when a prefetched attempt starts, so losing the worker of such an attempt does not count towards the
-    /// run's limit on lost workers. A run that keeps crashing its workers still reaches that limit, because only first attempts are
-    /// prefetched.
+    /// run's limit on lost workers. A run that keeps crashing its workers still reaches that limit, because it is not prefetched again
+    /// after it has lost a worker.
     ///
     /// Some runs are never prefetched. A run in a group would block the group while it waits, an at-most-once run could become LOST without
     /// having started, and a run with an expiry time could start too late.
@@ -504,7 +504,11 @@ impl Run {
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
         let is_plain = self.policy.group.is_none() && self.child.is_none();
         let expires = task.bounds.expires.or(self.call_expiry());
-        self.attempts_count == 0 && is_plain && !is_at_most_once && expires.is_none()
+        let was_harmless = |attempt: &Attempt| {
+            use AttemptEnd::{Cancelled, Failure, Refused, Snoozed};
+            matches!(attempt.ended, Some(Failure | Refused | Snoozed | Cancelled))
+        };
+        self.losses == 0 && self.attempts.iter().all(was_harmless) && is_plain && !is_at_most_once && expires.is_none()
     }
 
     /// Whether the run is a call that was prefetched before its job was paused or changed. Its worker must give it back unless it has

@@ -157,7 +157,7 @@ fn is_waiting(view: &impl View, run: &Run) -> Result<bool, StorageFault> {
             capacity.is_some_and(|capacity: GroupCapacity| capacity.taken >= u64::from(group.limit))
         }
         (RunState::Pending(Ready | Blocked | Successor) | RunState::Assigned { .. }, _) => true,
-        (RunState::Running { session, .. }, [only]) if only.is_prefetched => {
+        (RunState::Running { session, .. }, [.., last]) if last.is_prefetched => {
             let slots = state::session(view, session)?.map_or(0, |session| session.slots as usize);
             let (from, to) = keys::Running::with(session).all();
             view.scan(Table::Running, &from, &to, slots + 1)?.len() > slots
