@@ -70,6 +70,10 @@ impl Definition {
         plain.occurrences(at + 1 - jitter.ms as i64, at).pop().unwrap_or(at)
     }
 
+    pub(crate) fn is_job(&self) -> bool {
+        self.0.action.is_job
+    }
+
     pub(crate) fn jitter_ms(&self) -> i64 {
         self.0.bounds.jitter.map_or(0, |jitter| jitter.ms as i64)
     }
@@ -99,6 +103,8 @@ impl Definition {
 #[derive(Default)]
 pub(crate) struct Effects {
     pub(crate) is_refused: bool,
+    /// The runs in the reply.
+    pub(crate) runs: Vec<RunKey>,
     /// Runs that have ended, and whether each has finished. Their records may be gone already.
     pub(crate) ended: Vec<(RunKey, bool)>,
     /// Those of them that were cancelled.
@@ -111,6 +117,9 @@ pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
     let mut effects = Effects::default();
     for outcome in runner.take_outcomes() {
         effects.is_refused |= outcome.reply.is_err();
+        if let Ok(sched_core::Reply::Runs(runs)) = outcome.reply {
+            effects.runs.extend(runs.into_iter().map(key));
+        }
         for effect in outcome.effects {
             match effect {
                 LeaderHint::RunClosed { run, state } => {
@@ -347,8 +356,12 @@ impl Records {
         first.filter(|_| self.meta().shutdown.is_none())
     }
 
-    /// Returns one round of the leader's duties: the oldest operation of the spool, or all that is due. Each line has its task.
+    /// Returns one round of the leader's duties: a sweep, the oldest operation of the spool, or all that is due. Each line has its task.
     pub(crate) fn plan_round(&self, leader_since: i64, now: i64) -> Vec<(Option<u64>, String)> {
+        if let Some(key) = self.keys(Table::Jobs, keys::Sweeping::all()).first() {
+            let job = keys::Sweeping::decode(key).expect("a job");
+            return vec![(Some(job.0), format!("sweep {job}"))];
+        }
         let meta = self.meta();
         if meta.shutdown.is_some() {
             return Vec::new();
@@ -435,7 +448,7 @@ impl Records {
 
 fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
     let origin = match run.origin {
-        RunOrigin::Call => unreachable!("these scripts define no jobs"),
+        RunOrigin::Call => Origin::Call,
         RunOrigin::Manual(_) => Origin::Hand,
         RunOrigin::Backfill(_) => Origin::Backfill,
         RunOrigin::Scheduled | RunOrigin::CatchUp | RunOrigin::After { .. } => Origin::Schedule,
@@ -459,6 +472,7 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
     state::Run {
         origin,
         is_backfill: run.origin.is_backfill(),
+        key: run.call_key().map(str::to_owned),
         is_catch_up: run.origin == RunOrigin::CatchUp,
         scheduled_at: run.scheduled_at.as_millis(),
         day: run.occurrence_time().as_millis(),

@@ -13,8 +13,14 @@ type Pair = (&'static str, &'static str);
 /// Ways in which a client's command arrives. They count as verbs.
 const TIMINGS: [(Timing, &str); 2] = [(Timing::Overtaken, "overtaken"), (Timing::Repeated, "repeated")];
 
+const NOT_FOR_JOBS: [&str; 6] = ["rename", "now", "at", "before", "after", "after_each"];
+
 /// Verbs and policies that are refused for some kinds of schedule, or with others.
-const IMPOSSIBLE: [(&str, &[&str]); 4] = [
+const IMPOSSIBLE: [(&str, &[&str]); 8] = [
+    ("call", &NOT_FOR_JOBS),
+    ("retry-calls", &NOT_FOR_JOBS),
+    ("cancel-calls", &NOT_FOR_JOBS),
+    ("dismiss-calls", &NOT_FOR_JOBS),
     ("rate", &["each_worker", "parallel", "stop_after"]),
     ("needs", &["now", "at", "before", "manual", "after", "after_each"]),
     ("backfill", &["now", "at", "before", "manual", "after", "after_each"]),

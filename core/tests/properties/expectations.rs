@@ -51,6 +51,11 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     newest_run_is_kept,
     group_keeps_its_limit,
     rate_holds_in_every_window,
+    accepted_call_has_a_start_ahead,
+    call_is_never_dropped,
+    calls_with_one_key_never_run_together,
+    due_call_starts,
+    calls_leave_the_schedule_alone,
     group_with_capacity_blocks_nothing,
     group_serves_regular_runs_first,
     retry_starts_a_waiting_run,
@@ -230,7 +235,7 @@ fn runs_overlap_only_if_allowed(trace: &Trace) -> Verdict {
             at_once.extend(event.new_runs(id).map(|(key, _)| key));
         }
         let is_bound = |key: &RunKey, run: &Run| run.parent.is_none() && !run.is_parent && !at_once.contains(key);
-        for (key, _) in event.started_runs().filter(|(key, run)| is_bound(key, run)) {
+        for (key, _) in event.started_runs().filter(|(key, run)| is_bound(key, run) && run.origin != Origin::Call) {
             let task = &event.after.tasks[&key.0];
             if task.may_overlap || task.definition.states("each_worker") {
                 continue;
@@ -295,7 +300,7 @@ fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, is_finished) in &event.effects.ended {
             let recurs = event.before.tasks.get(&key.0).is_some_and(|task| task.kind == Kind::Recurring);
-            let run = event.before.runs.get(key).filter(|run| recurs && run.origin != Origin::Hand);
+            let run = event.before.runs.get(key).filter(|run| recurs && run.has_occurrence());
             // The last outcome counts, after `--repeat` or `retry`.
             if let Some(run) = run.filter(|run| run.parent.is_none()) {
                 if *is_finished {
@@ -451,7 +456,7 @@ fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)
 /// Returns the newest run of that occurrence.
 fn needed_run<'a>(state: &'a State, of: RunKey, name: &str) -> Option<(RunKey, &'a Run)> {
     let (id, occurrence) = needed_occurrence(state, of, name)?;
-    state.runs_of(id).rfind(|(_, run)| run.scheduled_at == occurrence && run.origin != Origin::Hand)
+    state.runs_of(id).rfind(|(_, run)| run.scheduled_at == occurrence && run.has_occurrence())
 }
 
 /// Returns the results that a run needs, if all those occurrences have finished. One whose run is deleted has none.
@@ -475,7 +480,7 @@ fn run_starts_after_its_needs(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let state = &event.after;
         for (id, _) in state.tasks.iter().filter(|(_, task)| !task.needs.is_empty()) {
-            let runs = event.new_runs(*id).filter(|(_, run)| run.origin != Origin::Hand);
+            let runs = event.new_runs(*id).filter(|(_, run)| run.has_occurrence());
             waiting.extend(runs.map(|(key, _)| key));
         }
         for key in waiting.clone() {
@@ -566,7 +571,7 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
             let mut without_start = Vec::new();
             for (key, is_finished) in event.effects.ended.iter().filter(|(key, _)| key.0 == id) {
                 let run = state.runs.get(key).or_else(|| event.before.runs.get(key));
-                let Some(run) = run.filter(|run| run.parent.is_none() && run.origin != Origin::Hand) else {
+                let Some(run) = run.filter(|run| run.parent.is_none() && run.has_occurrence()) else {
                     continue;
                 };
                 let outcome = match (is_finished, event.effects.cancelled.contains(key)) {
@@ -723,7 +728,8 @@ fn newest_run_is_kept(trace: &Trace) -> Verdict {
         retried.extend(event.run().filter(|_| event.is_accepted("retry")));
         for (id, _, task) in event.tasks().filter(|(.., task)| stays(task) && event.verb != "delete-history") {
             let newest = (id, task.newest_run);
-            let is_deleted = event.before.runs.contains_key(&newest) && !event.after.runs.contains_key(&newest);
+            let is_deleted =
+                event.before.runs_of(id).any(|(key, _)| key == newest) && !event.after.runs.contains_key(&newest);
             ensure!(!is_deleted, "run {} is deleted, and there is no newer one", run_word(newest));
         }
         // An ended task that expires takes its LOST runs with it.
@@ -774,6 +780,67 @@ fn rate_holds_in_every_window(trace: &Trace) -> Verdict {
             times.push(event.after.now);
             times.retain(|at| event.after.now - at < window_ms);
             ensure!(times.len() <= most as usize, "group {group} has starts at {times:?}");
+        }
+        Ok(())
+    })
+}
+
+/// The reply to a call names a run that has yet to start, also if the call is merged into another one.
+fn accepted_call_has_a_start_ahead(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for key in event.effects.runs.iter().filter(|_| event.is_accepted("call")) {
+            let waits = event.after.runs.get(key).is_some_and(|run| !has_started(run) && !run.has_ended());
+            ensure!(waits, "call {} will not start", run_word(*key));
+        }
+        Ok(())
+    })
+}
+
+/// A call ends without an attempt only if an operator cancels it or dequeues its job. No policy of the job's schedule drops it.
+fn call_is_never_dropped(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, _) in event.before.calls().filter(|(_, run)| !has_started(run) && !run.has_ended()) {
+            let is_asked = match event.verb {
+                "cancel" => event.run() == Some(key),
+                "cancel-all" | "cancel-calls" | "dequeue" => event.task == Some(key.0),
+                _ => false,
+            };
+            let ends = event.after.runs.get(&key).is_none_or(Run::has_ended);
+            ensure!(ends == (is_asked && event.is_accepted(event.verb)), "call {} ends: {ends}", run_word(key));
+        }
+        Ok(())
+    })
+}
+
+/// Of the calls of a job with the same key, at most one executes.
+fn calls_with_one_key_never_run_together(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let mut taken = BTreeSet::new();
+        for (key, run) in event.after.calls().filter(|(_, run)| run.phase == Phase::Executing && run.key.is_some()) {
+            ensure!(taken.insert((key.0, &run.key)), "call {} executes beside another one with its key", run_word(key));
+        }
+        Ok(())
+    })
+}
+
+/// A due call without a key waits only for a pause, its group or a worker. Neither `--overlap` nor `--needs` holds it back.
+fn due_call_starts(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, run) in event.after.calls().filter(|(_, run)| event.line == DISPATCHED && run.key.is_none()) {
+            let is_held = matches!(run.phase, Phase::Waiting | Phase::Needing(_) | Phase::Absent(_));
+            ensure!(!is_held || event.after.tasks[&key.0].is_paused, "call {} is {:?}", run_word(key), run.phase);
+        }
+        Ok(())
+    })
+}
+
+/// The end of a call changes neither the health nor the next time of its job's schedule, and sends no heartbeat.
+fn calls_leave_the_schedule_alone(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, _) in event.before.calls().filter(|(key, _)| event.run() == Some(*key)) {
+            let [old, new] = [&event.before, &event.after]
+                .map(|state| state.tasks.get(&key.0).map(|job| (job.failing_since, job.next)));
+            ensure!(old == new && event.effects.heartbeats.is_empty(), "call {} acts as an occurrence", run_word(key));
         }
         Ok(())
     })
@@ -839,6 +906,9 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
     let mut failures: BTreeMap<RunKey, u32> = BTreeMap::new();
     let mut begun: BTreeSet<(RunKey, u32)> = BTreeSet::new();
     for_each_event(trace, |event| {
+        if event.is_accepted("retry-calls") {
+            failures.retain(|key, _| event.before.runs.get(key).is_some_and(|run| !run.has_ended()));
+        }
         if let Some(key) = event.run() {
             let was_executing = event.before.runs.get(&key).is_some_and(|run| run.phase == Phase::Executing);
             if event.is_accepted("fail") && was_executing {
@@ -933,7 +1003,7 @@ fn explain_tells_the_future(trace: &Trace) -> Verdict {
     })
 }
 
-/// With workers and time every run ends, and no task waits for tasks that have all ended.
+/// With workers and time every run ends, and no task waits for tasks that have all ended. A job outlives its schedule.
 fn everything_ends(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let (Some(open), state) = (event.line.strip_prefix(ENDED), &event.after) else {
@@ -949,7 +1019,11 @@ fn everything_ends(trace: &Trace) -> Verdict {
             let is_busy = |id: u64| state.runs_of(id).any(|(_, run)| !run.has_ended());
             let can_end = |id: &u64| state.tasks.get(id).is_some_and(|parent| !parent.has_ended() || is_busy(*id));
             let has_future = task.next.is_some() || is_busy(*id) || task.parents.iter().any(can_end);
-            ensure!(has_future, "task {id} stays {} and waits for nothing that can happen", task.state);
+            ensure!(
+                has_future || task.definition.is_job(),
+                "task {id} stays {} and waits for nothing that can happen",
+                task.state
+            );
         }
         Ok(())
     })

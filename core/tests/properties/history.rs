@@ -73,6 +73,10 @@ pub(crate) const VERBS: &[(&str, u64)] = &[
     ("pause", 3),
     ("resume", 5),
     ("run", 7),
+    ("call", 24),
+    ("retry-calls", 4),
+    ("cancel-calls", 3),
+    ("dismiss-calls", 3),
     ("cancel", 4),
     ("cancel-all", 2),
     ("cancel-backfills", 2),
@@ -110,6 +114,9 @@ const PREPARATIONS: &[(&str, &[&str])] = &[
     ("resume", &["pause", "wait"]),
     ("restore", &["update-policy"]),
     ("cancel", &["run"]),
+    ("cancel-calls", &["call"]),
+    ("retry-calls", &["tries=1", "call", "dispatch", "fail"]),
+    ("dismiss-calls", &["tries=1", "call", "dispatch", "fail"]),
     ("cancel-backfills", &["backfill"]),
     ("retry", &["run", "dispatch", "fail"]),
     ("resolve", &["delivery=at-most-once", "run", "dispatch", "lose"]),
@@ -155,6 +162,8 @@ pub(crate) struct Step {
 #[derive(Clone)]
 pub(crate) struct History {
     pub(crate) unit_ms: i64,
+    /// Whether the tasks are jobs of an application, which also get calls.
+    pub(crate) has_jobs: bool,
     pub(crate) steps: Vec<Step>,
 }
 
@@ -162,8 +171,9 @@ pub(crate) struct History {
 pub(crate) fn generate(seed: u64) -> History {
     let mut rng = Rng(seed);
     let mut verbs = Vec::new();
-    for (verb, weight) in VERBS {
-        let is_needed = ["submit", "worker-comes", "dispatch", "start", "wait"].contains(verb);
+    let has_jobs = rng.one_in(4);
+    for (verb, weight) in VERBS.iter().filter(|(verb, _)| has_jobs || !verb.contains("call")) {
+        let is_needed = ["submit", "worker-comes", "dispatch", "start", "wait", "call"].contains(verb);
         let factor = rng.one_of([0, 1, 1, 1, 3]).max(is_needed.into());
         verbs.extend((0..weight * factor).map(|_| *verb));
     }
@@ -183,6 +193,7 @@ pub(crate) fn generate(seed: u64) -> History {
         together.contains(name) || rng.one_in(if is_central { 2 } else { share })
     });
     let mut generator = Generator {
+        has_jobs,
         is_about_needs: together.contains(&"needs"),
         policies: policies.copied().collect(),
         scale: rng.one_of(SCALES),
@@ -206,13 +217,14 @@ pub(crate) fn generate(seed: u64) -> History {
         steps.push(step);
     }
     let unit_ms = generator.scale.0;
-    History { unit_ms, steps }
+    History { unit_ms, has_jobs, steps }
 }
 
 struct Generator {
     rng: Rng,
     scale: (i64, &'static str, &'static str),
     slots: u64,
+    has_jobs: bool,
     /// Whether most tasks recur, so that they can need each other.
     is_about_needs: bool,
     policies: Vec<(&'static str, &'static [&'static str])>,
@@ -265,6 +277,7 @@ impl Generator {
         let (unit, cron, rule) = self.scale;
         let others: Vec<_> = (0..self.slots).filter(|s| *s != slot && namespace_of(*s) == namespace_of(slot)).collect();
         let kind = match self.rng.below(8) {
+            _ if self.has_jobs => self.rng.one_of(["manual", "manual", "every", "cron", "rrule"]),
             0 => "every",
             2.. if self.is_about_needs && !self.rng.one_in(6) => self.rng.one_of(["every", "every", "cron", "rrule"]),
             1 => "after_each",
@@ -285,6 +298,9 @@ impl Generator {
             }
             _ => Words::from([("every", (unit * self.rng.one_of([1, 1, 2, 3])).to_string())]),
         };
+        if self.has_jobs {
+            words.extend([("job", "yes".into()), ("queue", "q".into())]);
+        }
         let bounds = match kind {
             "every" | "cron" | "rrule" => vec![
                 ("count", self.rng.one_of(["1", "3", "8"]).into()),

@@ -8,7 +8,7 @@
 //! | `PROPERTY=name` | checks one property |
 //! | `KEEP_GOING=1` | goes on after failures, and prints the first one of each property at each command |
 //!
-//! Left out: cluster settings, tokens, queues, slots of workers, time zones and `--on-closed`. tests/random and tests/schedule have those.
+//! Left out: cluster settings, tokens, releases, slots, time zones and `--on-closed`. tests/random and tests/schedule have those.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

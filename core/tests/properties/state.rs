@@ -24,10 +24,14 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// Returns the runs of a task, without children.
+    /// Returns the runs of a task, without children and calls.
     pub(crate) fn runs_of(&self, task: u64) -> impl DoubleEndedIterator<Item = (RunKey, &Run)> {
         let runs = self.runs.range((task, 0)..=(task, u64::MAX));
-        runs.filter(|(_, run)| run.parent.is_none()).map(|(key, run)| (*key, run))
+        runs.filter(|(_, run)| run.parent.is_none() && run.origin != Origin::Call).map(|(key, run)| (*key, run))
+    }
+
+    pub(crate) fn calls(&self) -> impl Iterator<Item = (RunKey, &Run)> {
+        self.runs.iter().filter(|(_, run)| run.origin == Origin::Call).map(|(key, run)| (*key, run))
     }
 }
 
@@ -112,6 +116,7 @@ pub(crate) enum Origin {
     Schedule,
     Hand,
     Backfill,
+    Call,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -140,6 +145,8 @@ pub(crate) struct Run {
     /// Whether a backfill asked for it, or for the run that it follows.
     pub(crate) is_backfill: bool,
     pub(crate) is_catch_up: bool,
+    /// Key of a call.
+    pub(crate) key: Option<String>,
     pub(crate) scheduled_at: i64,
     /// The scheduled time that its action learns: for a follower, that of the run that it follows.
     pub(crate) day: i64,
@@ -173,5 +180,9 @@ pub(crate) struct Run {
 impl Run {
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Finished | Phase::Failed)
+    }
+
+    pub(crate) fn has_occurrence(&self) -> bool {
+        matches!(self.origin, Origin::Schedule | Origin::Backfill)
     }
 }

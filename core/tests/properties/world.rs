@@ -142,6 +142,7 @@ struct World {
     state: Rc<State>,
     now: i64,
     unit_ms: i64,
+    has_jobs: bool,
     term: u64,
     leader_since: i64,
     files: BTreeMap<u64, File>,
@@ -160,6 +161,7 @@ pub(crate) fn play(history: &History) -> Trace {
         // Leaves a past to backfill.
         now: 20 * history.unit_ms + 500,
         unit_ms: history.unit_ms,
+        has_jobs: history.has_jobs,
         term: 1,
         leader_since: 0,
         files: BTreeMap::new(),
@@ -219,6 +221,10 @@ impl World {
         is_accepted
     }
 
+    fn open_line(&self, worker: &str) -> String {
+        format!("open {worker}{}", if self.has_jobs { " queues=q release=v1" } else { "" })
+    }
+
     fn step(&mut self, step: &Step) {
         self.timing = step.timing;
         let worker = WORKERS[step.choice % WORKERS.len()];
@@ -238,7 +244,7 @@ impl World {
                 Some("new-releaser".to_owned())
             }
             "retention" => self.state.records.plan_retention(self.now),
-            "worker-comes" => (contact != Some(true)).then(|| format!("open {worker}")),
+            "worker-comes" => (contact != Some(true)).then(|| self.open_line(worker)),
             "worker-leaves" => contact.map(|_| format!("close {name}")),
             "worker-is-lost" => {
                 contact.map(|_| format!("expire {name} silent={}", if step.flag { 11_000 } else { 900_000 }))
@@ -302,6 +308,9 @@ impl World {
             && let (Some(file), Some(id)) = (file, self.events[first].task)
         {
             self.files.insert(step.slot, File { id, ..file });
+            if self.has_jobs && self.events[first].command() == "submit" {
+                self.apply("", Some(id), format!("publish {id} v1"));
+            }
         }
     }
 
@@ -387,7 +396,14 @@ impl World {
             }
             "pause" => format!("pause {id}{}", flag(&format!("until={}", now + step.duration_ms))),
             "resume" => records.plan_resume(id, now).filter(|_| task.is_paused)?,
-            "run" | "cancel-all" => format!("{} {id}", step.verb),
+            "run" | "cancel-all" | "retry-calls" | "cancel-calls" | "dismiss-calls" => format!("{} {id}", step.verb),
+            // The name of a dequeued job may belong to another one by now.
+            "call" if file.is_dequeued => return None,
+            "call" => {
+                let options = ["count=1", "count=3", "key=k", "key=k replace"][step.choice % 4];
+                let due = flag(&format!("at={}", now + step.duration_ms));
+                format!("call {} namespace={} {options}{due}", file.name, file.namespace)
+            }
             "cancel-backfills" => format!("cancel-all {id} backfills"),
             "cancel" => format!("cancel {}", run(|run| !run.has_ended())?),
             "retry" => format!("retry {}", run(|run| matches!(run.phase, Phase::Failed | Phase::Delayed(_)))?),
@@ -625,7 +641,7 @@ impl World {
         let open: Vec<_> = start.runs.iter().filter(|(_, run)| !run.has_ended()).map(|(key, _)| *key).collect();
         for worker in WORKERS.into_iter().filter(|_| !open.is_empty()) {
             if start.workers.get(worker_name(worker)) != Some(&true) {
-                self.apply("", None, format!("open {worker}"));
+                self.apply("", None, self.open_line(worker));
             }
             self.apply("", None, format!("undrain-worker {}", worker_name(worker)));
         }

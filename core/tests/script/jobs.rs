@@ -44,7 +44,7 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 },
             };
             Command::Enqueue {
-                namespace: "default".into(),
+                namespace: text("namespace").unwrap_or("default".into()),
                 calls: vec![call; line.number("count").unwrap_or(1) as usize],
                 new_jobs: Vec::new(),
                 default_quota: line.number("quota").unwrap_or(u64::MAX),

@@ -211,7 +211,7 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
             _ => sched_core::task::ExecutionLocation::Worker,
         },
         bytes: line.options.get("payload").copied().unwrap_or_default().into(),
-        is_job: line.plain.iter().skip(1).any(|word| *word == "job"),
+        is_job: line.options.contains_key("job") || line.plain.iter().skip(1).any(|word| *word == "job"),
         ..EncodedAction::default()
     };
     TaskSpec {
