@@ -71,12 +71,12 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) call_changes: Vec<CallChange>,
 }
 
-/// The stage of a call, and its lane if a lane counts it.
-type CallPlace = (CallStage, Option<u64>);
+/// The stage of a call, and its lane and due time if a lane counts it.
+type CallPlace = (CallStage, Option<(u64, Timestamp)>);
 
 /// The move of a call from one place to another. `None` means that the call is created or deleted.
 pub(crate) struct CallChange {
-    pub(crate) task: TaskId,
+    pub(crate) run: RunId,
     pub(crate) from: Option<CallPlace>,
     pub(crate) to: Option<CallPlace>,
     pub(crate) ended_at: Timestamp,

@@ -739,7 +739,11 @@ fn jobs_count_their_calls(state: &State, findings: &mut Vec<String>) {
             *causes.entry((task, id)).or_insert(0) += 1;
         }
         if let Some(id) = run.lane() {
-            let lane = lanes.entry((task, id)).or_default();
+            let front = state.lanes.get(&(task, id)).map(|lane| lane.front).unwrap_or_default();
+            if stage == CallStage::Backlog && (run.scheduled_at, run.id.number) < front {
+                findings.push(format!("call {} is before the front of its lane", run.id));
+            }
+            let lane = lanes.entry((task, id)).or_insert(Lane { front, ..Lane::default() });
             lane.backlog += u64::from(stage == CallStage::Backlog);
             lane.admitted += u64::from(stage == CallStage::Admitted);
         }

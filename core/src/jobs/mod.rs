@@ -209,6 +209,8 @@ pub struct Lane {
     pub backlog: u64,
     /// Admitted calls that have no worker yet.
     pub admitted: u64,
+    /// Due time and run number before which the backlog has no call. A read from here skips the deleted entries of all earlier calls.
+    pub front: (Timestamp, u64),
 }
 
 /// Selects calls of a job. A call must meet all conditions that are set.

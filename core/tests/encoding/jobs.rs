@@ -76,7 +76,7 @@ pub(super) fn commands() -> [Command; 5] {
 
 #[test]
 fn encodings_of_job_records_match_the_golden_files() {
-    assert_golden(Kind::Lane, &Lane { backlog: 1, admitted: 2 });
+    assert_golden(Kind::Lane, &Lane { backlog: 1, admitted: 2, front: (t(3), 4) });
     // The id of a lane is part of keys, so its hash belongs to the format too.
     assert_golden(Kind::Refresh, &Refresh::Lanes(call().lane()));
     assert_golden(Kind::FailureCause, &FailureCause { id: 1, count: 2, newest: 3, reason: run().reason, at: t(4) });

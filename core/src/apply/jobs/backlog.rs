@@ -11,7 +11,7 @@ use crate::jobs::{CallStage, JobMinute, Lane};
 use crate::limits::ADMITTED_CALLS_MAX;
 use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{Run, RunState, WaitReason};
-use crate::tables::{Key, keys};
+use crate::tables::{Key, Table, View, keys};
 use crate::task::{TaskState, TaskStatus};
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
@@ -21,12 +21,12 @@ impl ApplyContext<'_> {
     /// Updates all records that depend on a call, after the call was written or deleted.
     pub(crate) fn track_call(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let Some((run, call)) = new.or(old).and_then(|run| Some((run, run.call.as_ref()?))) else { return Ok(()) };
-        let [from, to] = [old, new].map(|run| Some((run?.call_stage()?, run?.lane())));
+        let [from, to] = [old, new].map(|run| Some((run?.call_stage()?, run?.lane().zip(Some(run?.scheduled_at)))));
         let (ended_at, _) = run.call_position();
         // A LOST call that fails after the clock was set back stays in its stage, but retention must learn of the earlier time.
         if from != to || old.is_some_and(|old| ended_at < old.call_position().0) {
             let ran_ms = run.ran_ms.unwrap_or(0);
-            self.call_changes.push(CallChange { task: run.id.task, from, to, ended_at, ran_ms });
+            self.call_changes.push(CallChange { run: run.id, from, to, ended_at, ran_ms });
         }
         let [before, after] = [old, new].map(|run| run.map_or(0, Run::backlog_bytes).cast_signed());
         if before != after {
@@ -47,9 +47,9 @@ impl ApplyContext<'_> {
         // There are at most two rounds. The second round only counts the calls that the first round has admitted.
         while !self.call_changes.is_empty() {
             let mut changes = std::mem::take(&mut self.call_changes);
-            changes.sort_by_key(|change| change.task);
-            for of_job in changes.chunk_by(|a, b| a.task == b.task) {
-                let task = of_job[0].task;
+            changes.sort_by_key(|change| change.run.task);
+            for of_job in changes.chunk_by(|a, b| a.run.task == b.run.task) {
+                let task = of_job[0].run.task;
                 let missing = || StorageFault::Inconsistent(format!("task {task} has calls but no status"));
                 let old = self.find_status(task)?.ok_or_else(missing)?;
                 let mut status = old.clone();
@@ -101,38 +101,55 @@ impl ApplyContext<'_> {
     /// the work when many lanes are empty after a pause. Those lanes are filled by `Sweep`.
     fn update_lanes(&mut self, task: TaskId, status: &TaskStatus, changes: &[CallChange]) -> Result<(), StorageFault> {
         let mut lanes = BTreeMap::<u64, (Lane, u64)>::new();
-        for (place, step) in changes.iter().flat_map(|change| [(change.from, -1), (change.to, 1)]) {
-            let Some((stage, Some(id))) = place else { continue };
+        for (place, step, run) in
+            changes.iter().flat_map(|change| [(change.from, -1, change.run), (change.to, 1, change.run)])
+        {
+            let Some((stage, Some((id, due)))) = place else { continue };
             let (lane, most) = match lanes.entry(id) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(place) => place.insert((self.get(&Key::Lane(task, id))?.unwrap_or_default(), 0)),
             };
+            if (stage, step) == (CallStage::Backlog, 1) && (lane.backlog == 0 || (due, run.number) < lane.front) {
+                lane.front = (due, run.number);
+            }
             let count = if stage == CallStage::Backlog { &mut lane.backlog } else { &mut lane.admitted };
             *count = count.saturating_add_signed(step);
             *most += u64::from(matches!((stage, step), (CallStage::Backlog, 1) | (CallStage::Admitted, -1)));
         }
         for (id, (lane, most)) in lanes {
-            self.put_or_delete(&Key::Lane(task, id), &lane);
-            self.admit_calls(task, status, id, lane, most)?;
+            if lane.backlog + lane.admitted == 0 {
+                self.delete(&Key::Lane(task, id));
+            } else {
+                self.admit_calls(task, status, id, lane, most)?;
+            }
         }
         Ok(())
     }
 
-    /// Admits up to `most` calls from the front of a lane, as far as the lane has places for them. Returns how many it has admitted.
+    /// Admits up to `most` calls from the front of a lane, as far as the lane has places for them, and stores the lane. Returns how many
+    /// calls it has admitted.
     pub(super) fn admit_calls(
         &mut self,
         task: TaskId,
         status: &TaskStatus,
         id: u64,
-        lane: Lane,
+        mut lane: Lane,
         most: u64,
     ) -> Result<usize, StorageFault> {
-        let count = ADMITTED_CALLS_MAX.saturating_sub(lane.admitted).min(lane.backlog).min(most) as usize;
-        if count == 0 || status.pause.is_some() || status.state == TaskState::Terminated {
-            return Ok(0);
-        }
-        for (key, _) in keys::Backlog::with(task).with(id).scan(&self.staged, count)? {
-            let (.., number) = keys::Backlog::parts(&key)?;
+        let is_open = status.pause.is_none() && status.state != TaskState::Terminated;
+        let places = if is_open { ADMITTED_CALLS_MAX.saturating_sub(lane.admitted).min(most) as usize } else { 0 };
+        // Read one entry even if there is no place, so that the front follows the calls that a sweep cancels.
+        let limit = places.max(status.is_cancelling_calls().into()).min(lane.backlog as usize);
+        let (from, to) =
+            (Key::Backlog(task, id, lane.front.0, lane.front.1).encode(), keys::Backlog::with(task).with(id).all().1);
+        let mut count = 0;
+        for (key, _) in self.staged.scan(Table::Calls, &from, &to, limit)? {
+            let (.., due, number) = keys::Backlog::parts(&key)?;
+            lane.front = (due, number);
+            if count == places {
+                break;
+            }
+            count += 1;
             let old = self.listed_run(RunId::new(task, number))?;
             let mut new = old.clone();
             new.adopt_policy(status);
@@ -140,6 +157,7 @@ impl ApplyContext<'_> {
             new.state = self.state_in_group(&new)?;
             self.update_run(&old, &new)?;
         }
+        self.put(&Key::Lane(task, id), &lane);
         Ok(count)
     }
 

@@ -19,9 +19,8 @@ use std::collections::BTreeSet;
 
 impl ApplyContext<'_> {
     /// Returns the next state for a due run, assuming that the task's other runs do not block it. The run may have to wait for these
-    /// things, which are checked in order: the upstream runs that it needs, an earlier task with the same name, the end of a pause, its
-    /// required worker, and capacity in its concurrency group. The group comes last, so that a run that cannot start takes no capacity from
-    /// other runs.
+    /// things, which are checked in order: the upstream runs that it needs, the end of a pause, its required worker, and capacity in its
+    /// concurrency group. The group comes last, so that a run that cannot start takes no capacity from other runs.
     pub(crate) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if run.call.is_some() {
             return self.state_for_due_call(run);
