@@ -168,8 +168,8 @@ impl<V: View + ?Sized> StagedView<V> {
         // Read the underlying view page by page. Leave out the keys that staged writes have deleted or replaced, and add the staged values.
         let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
         let (mut low, mut high) = (from.to_vec(), to.to_vec());
-        loop {
-            let want = limit.saturating_add(over.len());
+        // The first page is short, because the staged writes often lie behind it.
+        for want in std::iter::once(limit).chain(std::iter::repeat(limit.saturating_add(over.len()))) {
             let page = scan_base(&self.base, table, &low, &high, want)?;
             let full = page.len() == want;
             if let (true, Some((last, _))) = (full, page.last()) {
@@ -190,12 +190,13 @@ impl<V: View + ?Sized> StagedView<V> {
                 break;
             }
         }
-        // Add all staged values, even if their keys lie beyond the last page that was read from the base view. Such keys do no harm: if the
+        // Add the staged values, even if their keys lie beyond the last page that was read from the base view. Such keys do no harm: if the
         // base view has unread pairs, `merged` already holds `limit` entries, and `take(limit)` below drops the extra keys.
-        for (key, value) in over {
-            if let Some(value) = value {
-                merged.insert(key.clone(), value.clone());
-            }
+        let written = over.into_iter().filter_map(|(key, value)| value.clone().map(|value| (key.clone(), value)));
+        if back {
+            merged.extend(written.rev().take(limit));
+        } else {
+            merged.extend(written.take(limit));
         }
         Ok(if back { merged.into_iter().rev().take(limit).collect() } else { merged.into_iter().take(limit).collect() })
     }

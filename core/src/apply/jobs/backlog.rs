@@ -146,7 +146,7 @@ impl ApplyContext<'_> {
         for (key, _) in self.staged.scan(Table::Calls, &from, &to, limit)? {
             let (.., due, number) = keys::Backlog::parts(&key)?;
             lane.front = (due, number);
-            if count == places {
+            if count == places || status.cancels_backlog_up_to(number) {
                 break;
             }
             count += 1;

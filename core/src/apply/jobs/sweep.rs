@@ -47,7 +47,16 @@ pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Repl
     let refresh = match refresh {
         Refresh::Calls(first) => ctx.refresh_calls(task, &mut status, first)?,
         Refresh::Lanes(first) => ctx.fill_lanes(task, &status, first)?,
-        Refresh::Done => ctx.continue_sweep(task, &mut status).map(|()| Refresh::Done)?,
+        Refresh::Done => {
+            let open = open_sweeps(&mut status).count();
+            ctx.continue_sweep(task, &mut status)?;
+            // Later calls may have waited behind the cancelled ones.
+            if old.is_cancelling_calls() && open_sweeps(&mut status).count() < open {
+                Refresh::Lanes(0)
+            } else {
+                Refresh::Done
+            }
+        }
     };
     let more = refresh != Refresh::Done || open_sweeps(&mut status).next().is_some();
     if more {
@@ -76,6 +85,15 @@ impl TaskStatus {
         self.job.iter().flat_map(|job| &job.sweeps).any(|sweep| {
             let selects_unfinished = sweep.filter.stages.iter().any(|stage| !stage.is_ended());
             sweep.next.is_some() && sweep.action == SweepAction::Cancel && selects_unfinished
+        })
+    }
+
+    /// Whether an incomplete sweep cancels all calls in the backlog up to this run number. Admitting them would be wasted work.
+    pub(super) fn cancels_backlog_up_to(&self, number: u64) -> bool {
+        self.job.iter().flat_map(|job| &job.sweeps).any(|sweep| {
+            let CallFilter { stages, key: None, error: None, cause: None } = &sweep.filter else { return false };
+            let selects_all = stages.contains(&CallStage::Backlog);
+            sweep.next.is_some() && sweep.action == SweepAction::Cancel && selects_all && number <= sweep.last.1
         })
     }
 }
@@ -154,7 +172,8 @@ impl ApplyContext<'_> {
         };
         page.extend(scan(from.max(first_ended)..end(sweep.last.0))?);
         sweep.next = page.get(ITEMS_PER_COMMAND_MAX).copied();
-        for (_, number) in page.into_iter().take(ITEMS_PER_COMMAND_MAX) {
+        // Go backwards. Otherwise each cancelled call would hand its place in a group to the call that is cancelled next.
+        for (_, number) in page.into_iter().take(ITEMS_PER_COMMAND_MAX).rev() {
             let run = self.listed_run(RunId::new(task, number))?;
             sweep.examined += 1;
             if sweep.selects(&run) {
@@ -209,7 +228,8 @@ impl ApplyContext<'_> {
     fn refresh_calls(&mut self, task: TaskId, status: &mut TaskStatus, first: u64) -> Result<Refresh, StorageFault> {
         let (stages, range) = ([CallStage::Admitted, CallStage::Running], (Timestamp::MIN, first)..ALL_POSITIONS.end);
         let page = scan_calls(&self.staged, task, &stages, range, Order::OldestFirst, ITEMS_PER_COMMAND_MAX + 1)?;
-        for (_, number) in page.iter().take(ITEMS_PER_COMMAND_MAX) {
+        // Go backwards, for the same reason as `continue_sweep`.
+        for (_, number) in page.iter().take(ITEMS_PER_COMMAND_MAX).rev() {
             let run = self.listed_run(RunId::new(task, *number))?;
             match run.state.current_attempt_and_session() {
                 _ if self.cancel_ahead_of_sweep(status, &run)? => {}

@@ -7,6 +7,7 @@ use crate::shared::StopOnFault;
 use crate::state;
 use sched_core::command::Command;
 use std::sync::Arc;
+use tokio::time::{Instant, sleep};
 
 /// Proposes `Sweep` for each job that needs it, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
@@ -16,10 +17,13 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             term.sweep.notified().await;
         }
         for task in jobs {
+            let began = Instant::now();
             if let Err(e) = propose_one(&term, Command::Sweep { task }).await {
                 tracing::info!(error = %e, %task, "sweep postponed");
-                tokio::time::sleep(RETRY_DELAY).await;
+                sleep(RETRY_DELAY).await;
             }
+            // Leave the nodes time for other work. A follower that falls behind would be slow to take over.
+            sleep(began.elapsed() / 2).await;
         }
     }
 }
