@@ -4,6 +4,7 @@
 //! The hasher of the standard library may change between releases, so stored data must not depend on it.
 
 use sha2::{Digest, Sha256};
+use std::cell::RefCell;
 
 /// 64-bit FNV-1a.
 #[derive(Clone, Copy)]
@@ -38,8 +39,17 @@ pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
 /// Returns the first 64 bits of the SHA-256 hash of `bytes`. The result can serve as an id for the input, because it is hard to find a
 /// second input with the same hash.
 pub fn identity_hash(bytes: &[u8]) -> u64 {
-    let digest = Sha256::digest(bytes);
-    u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
+    /// The calls of a job hash the same few names again and again, and SHA-256 takes a microsecond without help from the processor.
+    const RECENT: usize = 64;
+    type Entry = Option<(Vec<u8>, u64)>;
+    thread_local!(static HASHES: RefCell<[Entry; RECENT]> = const { RefCell::new([const { None }; RECENT]) });
+    HASHES.with_borrow_mut(|recent| match &mut recent[crc32c::crc32c(bytes) as usize % RECENT] {
+        Some((input, hash)) if input == bytes => *hash,
+        place => {
+            let digest = Sha256::digest(bytes);
+            place.insert((bytes.to_vec(), u64::from_be_bytes(std::array::from_fn(|index| digest[index])))).1
+        }
+    })
 }
 
 /// Returns the FNV-1a hash of some bytes. The hash is not secure: anyone can compute a collision in seconds.

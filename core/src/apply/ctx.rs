@@ -11,13 +11,13 @@ use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
 use crate::jobs::CallStage;
 use crate::limits;
 use crate::run::Run;
-
 use crate::tables::codec::{Kind, encode};
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
-use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
+use crate::tables::{Key, LastRead, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
 use crate::task::trace::TraceContext;
 use crate::task::{OccurrenceOutcome, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
+use crate::workers::session::Session;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -69,6 +69,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) queue_changes: Vec<(Vec<u8>, usize, i64)>,
     /// Changes of calls that the counters of their jobs and lanes do not show yet.
     pub(crate) call_changes: Vec<CallChange>,
+    last_status: LastRead<TaskStatus>,
+    pub(crate) last_session: LastRead<Session>,
 }
 
 /// The stage of a call, and its lane and due time if a lane counts it.
@@ -121,6 +123,8 @@ impl<'a> ApplyContext<'a> {
             lines: PendingAuditLines::default(),
             queue_changes: Vec::new(),
             call_changes: Vec::new(),
+            last_status: LastRead::default(),
+            last_session: LastRead::default(),
         };
         ctx.flush_minute_totals()?;
         Ok(ctx)
@@ -171,6 +175,7 @@ impl<'a> ApplyContext<'a> {
 
     pub(crate) fn rollback(&mut self, mark: Savepoint) {
         self.staged.rollback();
+        (self.last_status, self.last_session) = Default::default();
         self.meta = mark.meta;
         self.next_position = mark.next_position;
         self.queue_changes.truncate(mark.queue_changes);
@@ -232,6 +237,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     pub(crate) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
+        self.forget(key);
         let (table, key) = (key.table(), key.encode());
         // No input can make `expect` panic, because the record kind depends only on which variant of `Key` the calling code has chosen.
         let kind = record_kind(table, &key).expect("the key of a record names its kind");
@@ -260,7 +266,17 @@ impl<'a> ApplyContext<'a> {
     }
 
     pub(crate) fn delete(&mut self, key: &Key<'_>) {
+        self.forget(key);
         self.staged.delete(key.table(), key.encode());
+    }
+
+    /// Drops the decoded copy of a record that is about to change.
+    fn forget(&mut self, key: &Key<'_>) {
+        match key {
+            Key::Status(_) => self.last_status = LastRead::default(),
+            Key::Session(_) => self.last_session = LastRead::default(),
+            _ => {}
+        }
     }
 
     pub(crate) fn resolve_task_ref(&self, task: &TaskRef) -> Result<TaskId, HandlerError> {
@@ -286,6 +302,12 @@ impl<'a> ApplyContext<'a> {
         let status = self.find_status(id)?;
         let visible = status.filter(|status| self.caller.rights.reaches(&status.namespace));
         visible.ok_or_else(|| task_not_found(id))
+    }
+
+    /// Like [`Self::status`], but cheap if it is called for the same task again.
+    pub(crate) fn shared_status(&self, id: TaskId) -> Result<Rc<TaskStatus>, HandlerError> {
+        let status = self.last_status.read(&self.staged, Key::Status(id))?;
+        status.filter(|status| self.caller.rights.reaches(&status.namespace)).ok_or_else(|| task_not_found(id))
     }
 
     pub(crate) fn find_run(&self, id: RunId) -> Result<Option<Run>, StorageFault> {

@@ -214,11 +214,11 @@ impl ApplyContext<'_> {
         id: TaskId,
         change: impl FnOnce(&mut Self, &mut TaskStatus) -> Result<(), StorageFault>,
     ) -> Result<(), HandlerError> {
-        let old = self.status(id)?;
-        let mut status = old.clone();
+        let old = self.shared_status(id)?;
+        let mut status = (*old).clone();
         change(self, &mut status)?;
         // The end of a call leaves its job's status as it is, so the write can be saved.
-        if status.job.is_some() && status == old {
+        if status.job.is_some() && status == *old {
             return Ok(());
         }
         Ok(self.update_status(id, &old, &status)?)

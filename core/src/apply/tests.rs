@@ -506,7 +506,7 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
         state.now += 1000;
     }
     // Six writes put and delete the keys of an unfinished run. They cancel out in the write-back buffer.
-    assert_eq!(cost, ((6, 0), 18), "(reads of a run, scans of all), writes of a run");
+    assert_eq!(cost, ((5, 0), 18), "(reads of a run, scans of all), writes of a run");
 }
 
 /// Gives occurrences an outcome, in this order: `Finished` or `Failed`.

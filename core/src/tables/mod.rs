@@ -22,7 +22,7 @@ pub use key::{
     decode_trailing_task_id, decode_waiting_queue_key, keys, scan_waiting_queue,
 };
 pub use memory::MemTables;
-pub use record::{decode_record, read_record};
+pub use record::{LastRead, decode_record, read_record};
 pub use staged::{Change, Changes, StagedView};
 
 use crate::error::StorageFault;

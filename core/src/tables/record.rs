@@ -5,6 +5,8 @@ use crate::error::StorageFault;
 use crate::tables::codec::decode;
 use crate::text::hex;
 use serde::de::DeserializeOwned;
+use std::cell::RefCell;
+use std::rc::Rc;
 
 /// Reads and decodes a record.
 ///
@@ -81,5 +83,29 @@ impl<Last: for<'a> KeyPart<'a>> KeyPrefix<(Last, ())> {
         let (table, start) = (self.table, self.bytes.len());
         let decode = |(key, _): Pair| Last::read(&mut &key[start..]).ok_or_else(|| table.invalid_key());
         self.scan(view, limit)?.into_iter().map(decode).collect()
+    }
+}
+
+/// Remembers the record that was read last. The calls of a backlog share their job and their worker, whose records are costly to decode.
+/// The owner must replace this value when the record may have changed.
+pub struct LastRead<T>(RefCell<Option<(Key<'static>, Rc<T>)>>);
+
+impl<T> Default for LastRead<T> {
+    fn default() -> Self {
+        Self(RefCell::new(None))
+    }
+}
+
+impl<T: DeserializeOwned> LastRead<T> {
+    /// Returns the remembered record if it has this key, and otherwise reads the record.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`read_record`].
+    pub fn read(&self, view: &impl View, key: Key<'static>) -> Result<Option<Rc<T>>, StorageFault> {
+        let mut last = self.0.borrow_mut();
+        if last.as_ref().is_none_or(|(known, _)| *known != key) {
+            *last = read_record(view, &key)?.map(|record| (key, Rc::new(record)));
+        }
+        Ok(last.as_ref().map(|(_, record)| record.clone()))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::LeaderTerm;
 use super::workers::link::Link;
-use super::workers::starts::AssignedAttempt;
+use super::workers::starts::{AssignedAttempt, LastTask};
 use crate::shared::StopOnFault;
 use crate::state;
 use prost::Message as _;
@@ -42,7 +42,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
 
 fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut messages: BTreeMap<SessionId, ToWorker> = BTreeMap::new();
-    let mut view = None;
+    let (mut view, last) = (None, LastTask::default());
     for effect in batch {
         match effect {
             LeaderHint::Due { priority, at } => term.ticker.notify_due(*priority, *at),
@@ -56,7 +56,7 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
                 term.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| term.replica.shared_view());
                 let assigned = AssignedAttempt { run: *run, token: *token, session: *session };
-                if let Some(start) = assigned.build_start_message(term, view)? {
+                if let Some(start) = assigned.build_start_message(term, view, &last)? {
                     if start.attempt_number == 1 {
                         let late = term.clock.now().as_millis() - start.scheduled_at_ms;
                         // A backfill run is due in the past on purpose, so it does not count as late. Checking `late` first avoids reading
@@ -144,7 +144,7 @@ pub(crate) fn assigned_runs_message(
     session: SessionId,
     knows: impl Fn(RunId, AttemptToken) -> bool,
 ) -> Result<ToWorker, StorageFault> {
-    let mut message = ToWorker::default();
+    let (mut message, last) = (ToWorker::default(), LastTask::default());
     for id in state::runs_held_by(view, session)? {
         let Some(run) = state::read_run(view, id)? else {
             continue;
@@ -159,7 +159,7 @@ pub(crate) fn assigned_runs_message(
             continue;
         }
         let assigned = AssignedAttempt { run: id, token, session };
-        message.runs.extend(assigned.build_start_message(term, view)?);
+        message.runs.extend(assigned.build_start_message(term, view, &last)?);
         if run.stopping.is_some() {
             message.kills.push(attempt_to_wire(id, token));
         }

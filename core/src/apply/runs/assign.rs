@@ -84,10 +84,11 @@ fn assign_one(
     if !WorkerRequirements::from_run(&old).allows_session(session) {
         return Ok(None);
     }
-    let mut status = ctx.status(item.run.task)?;
+    let status = ctx.shared_status(item.run.task)?;
     if old.call.is_some() {
-        if ctx.end_call_if_unwanted(&mut status, &old)? {
-            ctx.update_status(item.run.task, &ctx.status(item.run.task)?, &status)?;
+        let mut changed = (*status).clone();
+        if ctx.end_call_if_unwanted(&mut changed, &old)? {
+            ctx.update_status(item.run.task, &status, &changed)?;
             return Ok(None);
         }
         if ctx.return_call_if_outdated(&status, &old)? {

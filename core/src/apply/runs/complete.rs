@@ -178,7 +178,7 @@ pub(crate) fn requeue_unstarted_run(
     let granted_at = find_attempt(&old, token).map_or(0, |attempt| attempt.journal_length);
     if session.position.map_or(0, |position| position.length) < granted_at {
         return Err(Rejection::OtherJournal {
-            worker: session.worker,
+            worker: session.worker.clone(),
             problem: format!("is shorter than the {granted_at} records it had when the start was granted"),
         }
         .into());

@@ -211,7 +211,7 @@ pub(crate) fn expire(
 /// Ends all leases of a session that was restored from a backup. Like `expire`, it handles a limited number of runs per call. The worker is
 /// treated as having been in contact until the backup was made.
 pub(crate) fn abandon(ctx: &mut ApplyContext<'_>, id: SessionId) -> Result<Reply, HandlerError> {
-    end_leases(ctx, id, load_session(ctx, id)?, ctx.now(), u64::MAX)
+    end_leases(ctx, id, (*load_session(ctx, id)?).clone(), ctx.now(), u64::MAX)
 }
 
 /// Ends the expired leases of a silent worker. The worker was last heard from at `since`, and has been silent for `silent_ms`. Every lease
@@ -330,7 +330,7 @@ fn load_session_unless_reopened(
     id: SessionId,
     opened_at_position: AttemptToken,
 ) -> Result<Session, HandlerError> {
-    let session = load_session(ctx, id)?;
+    let session = (*load_session(ctx, id)?).clone();
     if session.opened_at_position == opened_at_position {
         return Ok(session);
     }

@@ -9,6 +9,7 @@ use crate::ids::SessionId;
 use crate::limits;
 use crate::tables::{Key, keys};
 use crate::workers::session::{AbsentWorker, DrainedWorker, JournalPosition, Session};
+use std::rc::Rc;
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. This state is stored under the worker's name, so the worker stays
 /// drained when it reconnects. Draining a drained worker changes nothing.
@@ -122,18 +123,18 @@ pub(crate) fn update_reporting_session(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
     position: Option<JournalPosition>,
-) -> Result<Session, HandlerError> {
+) -> Result<Rc<Session>, HandlerError> {
     let mut session = load_session(ctx, id)?;
     let (Some(reported), Some(known)) = (position, session.position) else {
         return Ok(session);
     };
     if reported.length >= known.length {
         if let Err(problem) = check_journal_growth(known, reported) {
-            return Err(Rejection::OtherJournal { worker: session.worker, problem }.into());
+            return Err(Rejection::OtherJournal { worker: session.worker.clone(), problem }.into());
         }
         if reported.length > known.length {
-            session.position = Some(reported);
-            ctx.put(&Key::Session(id), &session);
+            Rc::make_mut(&mut session).position = Some(reported);
+            ctx.put(&Key::Session(id), &*session);
         }
     }
     Ok(session)
@@ -150,8 +151,8 @@ pub(crate) fn check_journal_growth(known: JournalPosition, reported: JournalPosi
     Ok(())
 }
 
-pub(crate) fn load_session(ctx: &ApplyContext<'_>, id: SessionId) -> Result<Session, HandlerError> {
-    let session: Option<Session> = ctx.get(&Key::Session(id))?;
+pub(crate) fn load_session(ctx: &ApplyContext<'_>, id: SessionId) -> Result<Rc<Session>, HandlerError> {
+    let session = ctx.last_session.read(&ctx.staged, Key::Session(id))?;
     let caller = ctx.caller.principal;
     // A worker can only act on its own session.
     let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);

@@ -17,8 +17,8 @@ use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::PAYLOAD_BYTES_MAX;
 use sched_core::run::{self, RunResult, Verdict};
-use sched_core::tables::{Key, View, read_record};
-use sched_core::task::{DeliveryGuarantee, TaskSpec, with_param_defaults};
+use sched_core::tables::{Key, LastRead, View, read_record};
+use sched_core::task::{DeliveryGuarantee, Task, TaskSpec, TaskStatus, with_param_defaults};
 use sched_core::{Rejection, StorageFault};
 use sched_proto::action::{Action, secret_names, with_action_summary};
 use sched_proto::convert::access::rules_to_wire;
@@ -38,27 +38,39 @@ pub(crate) struct AssignedAttempt {
     pub(crate) session: SessionId,
 }
 
+/// The task of the previous attempt that was read from the same view.
+#[derive(Default)]
+pub(crate) struct LastTask {
+    task: LastRead<Task>,
+    status: LastRead<TaskStatus>,
+}
+
 impl AssignedAttempt {
     /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer current or must not start. An attempt that
     /// must not start is also reported as ended.
-    pub(crate) fn build_start_message(self, term: &LeaderTerm, view: &impl View) -> Result<Option<Run>, StorageFault> {
+    pub(crate) fn build_start_message(
+        self,
+        term: &LeaderTerm,
+        view: &impl View,
+        last: &LastTask,
+    ) -> Result<Option<Run>, StorageFault> {
         let Self { run: id, token, session } = self;
         let run =
             state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
         let Some(run) = run else { return Ok(None) };
-        let Some(mut task) = state::task(view, id.task)? else {
+        let Some(task) = last.task.read(view, Key::Task(id.task))? else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
         let Some(attempt) = run.attempts.iter().find(|attempt| attempt.token == token) else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no attempt {token}")));
         };
-        let status = state::read_task_status(view, id.task)?;
+        let status = last.status.read(view, Key::Status(id.task))?;
         let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
         // The task's queue or required labels may have changed since the run was assigned. In that case the worker may no longer qualify,
         // so it must not get the task's new secrets or payload.
-        let require = status.map(|status| status.policy.run.placement.require);
+        let require = status.as_ref().map(|status| &status.policy.run.placement.require);
         let queue = run.call.as_ref().and_then(|call| call.options.queue.as_ref()).or(task.spec.action.queue.as_ref());
-        if run.queue.as_ref() != queue || require.is_some_and(|new| new != run.policy.placement.require) {
+        if run.queue.as_ref() != queue || require.is_some_and(|new| *new != run.policy.placement.require) {
             let reason = "its task has got another queue, kind of action or required label".to_owned();
             // Snooze the run, so that it is reassigned according to the task's new queue and labels. A child run cannot move to another
             // worker, so it fails instead.
@@ -83,7 +95,7 @@ impl AssignedAttempt {
         // A child run has no parameters or inputs of its own, so take them from its parent.
         let whole = parent.as_ref().unwrap_or(&run);
         let inputs = whole.inputs.iter().map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
-        let (action, params) = match fill_in_params(&mut task.spec, &whole.params) {
+        let (action, params) = match fill_in_params(&task.spec, &whole.params) {
             Ok(filled) => filled,
             Err(refusal) => {
                 let reason = refusal.to_string();
@@ -100,8 +112,8 @@ impl AssignedAttempt {
         let trace = traces::attempt_trace_context(term, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
-            namespace: task.spec.namespace,
-            task_name: task.spec.name.unwrap_or_default(),
+            namespace: run.namespace.clone(),
+            task_name: task.spec.name.clone().unwrap_or_default(),
             scheduled_at_ms: run.occurrence_time().as_millis(),
             attempt_number: run.attempts_count,
             action,
@@ -176,9 +188,9 @@ pub(super) fn fill_in_call(view: &impl View, call: &run::Run, encoded: &mut Byte
 
 /// Returns the task's encoded action with the run's parameter values filled in, and the list of these values. A parameter that was added
 /// after the run was created gets its default value.
-fn fill_in_params(task: &mut TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
+fn fill_in_params(task: &TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
     if task.params.is_empty() {
-        return Ok((std::mem::take(&mut task.action.bytes), trigger_params(values)));
+        return Ok((task.action.bytes.clone(), trigger_params(values)));
     }
     let values = with_param_defaults(&task.params, values);
     Ok((action_for_run(task, &values)?.encode_unchecked()?.bytes, trigger_params(&values)))

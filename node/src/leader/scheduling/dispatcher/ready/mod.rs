@@ -18,7 +18,8 @@ use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::WorkerRequirements;
 use sched_core::run::PARENT_CLASS;
 use sched_core::run::queue::is_application_queue;
-use sched_core::tables::{Key, ReadyPosition, Table, View, keys};
+use sched_core::tables::{Key, LastRead, ReadyPosition, Table, View, keys};
+use sched_core::task::TaskStatus;
 use sched_core::{StorageFault, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -130,8 +131,8 @@ fn decode_ready_key(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
     keys::Ready::parts(key)
 }
 
-fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> {
-    let found = state::read_run(view, id)?.zip(state::read_task_status(view, id.task)?);
+fn may_be_prefetched(view: &impl View, id: RunId, status: &LastRead<TaskStatus>) -> Result<bool, StorageFault> {
+    let found = state::read_run(view, id)?.zip(status.read(view, Key::Status(id.task))?);
     Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task) && !is_large_call(&run)))
 }
 
@@ -214,7 +215,7 @@ impl ReadyList {
         // unless there are hundreds of partitions.
         self.continue_full_scan(view)?;
         self.changed.append(&mut self.waiting);
-        let mut waiting = Vec::new();
+        let (mut waiting, status) = (Vec::new(), LastRead::default());
         let mut firsts = Candidates::default();
         for id in std::mem::take(&mut self.changed) {
             if let Some(part) = self.parts.get(&id) {
@@ -248,7 +249,7 @@ impl ReadyList {
                     continue;
                 }
                 (Some(Some((session, prefetch))), Some(&(due, run))) if run != SORT_KEY_MAX.1 => {
-                    if prefetch && !self.assigning.contains_key(&run) && !may_be_prefetched(view, run)? {
+                    if prefetch && !self.assigning.contains_key(&run) && !may_be_prefetched(view, run, &status)? {
                         waiting.extend(part.demands.clone());
                         self.waiting.insert(id);
                         continue;

@@ -273,6 +273,9 @@ fn large_calls_are_not_prefetched() {
     let mut leader = Leader::new(1);
     for (number, bytes, expected) in [(1, 1000, true), (2, 100_000, false)] {
         leader.apply(calls_command("shop.send", &[], 1, bytes));
-        assert_eq!(may_be_prefetched(&leader.tables, RunId::new(TaskId(1), number)).unwrap(), expected);
+        assert_eq!(
+            may_be_prefetched(&leader.tables, RunId::new(TaskId(1), number), &LastRead::default()).unwrap(),
+            expected
+        );
     }
 }
