@@ -37,6 +37,8 @@ const INLINE_APPLY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of records that a batch may read when it is applied on the consensus thread. This also bounds the writes, because a
 /// command must read a record to change it.
 const INLINE_APPLY_READS_MAX: usize = 256;
+/// Number of batches that go straight to another thread after a try has read too much. Under load, the next tries would do the same.
+const INLINE_APPLY_SKIPS: u32 = 16;
 
 /// Handle to a snapshot. openraft passes it around without inspecting it.
 pub(crate) enum SnapshotData {
@@ -56,6 +58,8 @@ pub(crate) struct StateMachine {
     board: ApplyPublisher,
     faults: FirstFailureCell,
     members: Members,
+    /// What is left of [`INLINE_APPLY_SKIPS`].
+    skips: u32,
 }
 
 /// A batch of committed entries. An entry has a responder if a proposer on this node is waiting for its replies.
@@ -85,7 +89,7 @@ impl StateMachine {
         board: ApplyPublisher,
         faults: FirstFailureCell,
     ) -> Result<Self, io::Error> {
-        let mut machine = Self { views, snapshots, apply, board, faults, members: Members::default() };
+        let mut machine = Self { views, snapshots, apply, board, faults, members: Members::default(), skips: 0 };
         machine.reload()?;
         Ok(machine)
     }
@@ -145,13 +149,18 @@ impl StateMachine {
 
     /// Tries to compute a batch's changes on the current thread. Returns `None` if that would take too long, fails or panics. The caller
     /// then retries on a blocking thread, which reports any error or panic.
-    fn try_stage_on_current_thread(&self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
-        if batch.bytes > INLINE_APPLY_BYTES_MAX {
+    fn try_stage_on_current_thread(&mut self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
+        if batch.bytes > INLINE_APPLY_BYTES_MAX || self.skips > 0 {
+            self.skips = self.skips.saturating_sub(1);
             return None;
         }
         let view = self.views.state_store().nonblocking_view()?;
         let stage = |view| stage_entries(view, self.apply, self.members.clone(), &batch.entries).ok();
-        catch_unwind(AssertUnwindSafe(|| with_read_limit(view, INLINE_APPLY_READS_MAX, stage))).ok()??
+        let staged = catch_unwind(AssertUnwindSafe(|| with_read_limit(view, INLINE_APPLY_READS_MAX, stage))).ok()?;
+        if staged.is_none() {
+            self.skips = INLINE_APPLY_SKIPS;
+        }
+        staged?
     }
 
     /// Runs blocking work on its own thread. A panic in it is a fatal failure.
