@@ -77,18 +77,34 @@ impl DatabaseSnapshotLayer {
         let mut key = Vec::new();
         for table in Table::ALL {
             let cf = db.table_column_family(table)?;
+            let mut next_stored = Vec::new();
             for (inline, outcome) in buffer.net_changes(table) {
                 inline.copy_to(&mut key);
                 match outcome {
                     NetChange::Put(value) => batch.put_cf(cf, &key, value),
                     // Skip the deletion if the key is not in the database, because this lookup costs less than writing a tombstone.
-                    NetChange::Transient if self.get(table, &key, ReadScope::Disk)?.is_none() => {}
+                    NetChange::Transient if !self.contains(table, &key, &mut next_stored)? => {}
                     NetChange::Transient | NetChange::Deleted => batch.delete_cf(cf, &key),
                 }
             }
         }
         db.write(batch)?;
         Self::new(db.clone())
+    }
+
+    /// Whether a table has `key`. Successive calls must pass ascending keys, and the same `next_stored`, which is empty at first.
+    ///
+    /// The index of calls has no Bloom filters, but its short-lived keys lie side by side. So one search answers for many of them.
+    fn contains(&self, table: Table, key: &[u8], next_stored: &mut Vec<u8>) -> Result<bool> {
+        if table != Table::Calls || key >= KEY_UPPER_BOUND.as_slice() {
+            return Ok(self.get(table, key, ReadScope::Disk)?.is_some());
+        }
+        if next_stored.as_slice() < key {
+            let query = ScanQuery { table, from: key, to: &KEY_UPPER_BOUND, limit: 1, is_descending: false };
+            let found = self.scan(query, &|_| false, ReadScope::Disk)?.pop();
+            *next_stored = found.map_or_else(|| KEY_UPPER_BOUND.to_vec(), |(key, _)| key);
+        }
+        Ok(next_stored == key)
     }
 
     /// Copies the key ranges that scans found to be empty in the previous snapshot, `before`. If the buffer `written` has since added a key

@@ -14,10 +14,12 @@ use std::ops::Range;
 /// Estimated memory for one key in a B-tree. It is twice the key's size, because the tree's nodes are about half full.
 const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
 /// The buffer counts as full once it holds this many deletions for one table. Deletions are limited because a scan has to step over each
-/// deleted key.
+/// deleted key. The index of calls is exempt: a call leaves it four times, and its frequent scans begin at a stored position.
 const DELETIONS_MAX: usize = 4096;
 /// Number of range deletions at which the buffer counts as full. They are limited because a read has to check every deleted range.
 const RANGE_DELETIONS_MAX: usize = 16;
+/// A larger value keeps its allocation, because copying it would cost more than freeing it.
+const COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Number of a batch in its buffer, from 1.
 pub(super) type BatchNumber = usize;
@@ -28,22 +30,30 @@ pub(super) struct Buffer {
     /// For each table, maps a key to the index of its newest version in `versions`.
     keys: [BTreeMap<InlineKey, usize>; Table::ALL.len()],
     versions: Vec<KeyVersion>,
-    /// The bytes of all values, concatenated. Freeing one allocation is much faster than freeing an allocation per value.
+    /// The bytes of the small values, concatenated. Freeing one allocation is much faster than freeing an allocation per value.
     values: Vec<u8>,
     /// Deleted key ranges. Reads ignore any keys in these ranges that older buffers or the database still contain.
     ranges: Vec<DeletedRange>,
     deletions: [usize; Table::ALL.len()],
-    key_bytes: usize,
+    /// Size of the keys and values.
+    bytes: usize,
     batches: BatchNumber,
     applied: AppliedState,
 }
 
 struct KeyVersion {
     batch: BatchNumber,
-    /// Byte range of the value in `Buffer::values`, or `None` for a deletion.
-    value: Option<Range<usize>>,
+    /// `None` for a deletion.
+    value: Option<Value>,
     /// Index of the key's previous version in `Buffer::versions`.
     older: Option<usize>,
+}
+
+enum Value {
+    /// A range of `Buffer::values`.
+    Small(Range<usize>),
+    /// A value above [`COPIED_BYTES_MAX`].
+    Large(Vec<u8>),
 }
 
 /// A deletion of `from <= key < to`.
@@ -105,7 +115,7 @@ impl Buffer {
 
     /// Whether this buffer is full. If it is, the next batch must go into a new buffer.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
-        self.key_bytes + self.values.len() + size_of_val(self.versions.as_slice()) >= bytes_max
+        self.bytes + size_of_val(self.versions.as_slice()) >= bytes_max
             || self.ranges.len() >= RANGE_DELETIONS_MAX
             || self.deletions.iter().any(|count| *count >= DELETIONS_MAX)
     }
@@ -116,7 +126,7 @@ impl Buffer {
         self.applied.clone_from(applied);
         for change in changes {
             match change {
-                Change::Put { table, key, value } => self.set(table, &key, Some(&value)),
+                Change::Put { table, key, value } => self.set(table, &key, Some(value)),
                 Change::Delete { table, key } => self.set(table, &key, None),
                 Change::DeleteRange { from, to, .. } if from >= to => {}
                 Change::DeleteRange { table, from, to } => {
@@ -130,15 +140,19 @@ impl Buffer {
         }
     }
 
-    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+    fn set(&mut self, table: Table, key: &[u8], value: Option<Vec<u8>>) {
         let older = self.keys[table as usize].insert(InlineKey::new(key), self.versions.len());
         if older.is_none() {
-            self.key_bytes += MEMORY_BYTES_PER_KEY.max(key.len());
+            self.bytes += MEMORY_BYTES_PER_KEY.max(key.len());
         }
-        self.deletions[table as usize] += usize::from(value.is_none());
+        self.deletions[table as usize] += usize::from(value.is_none() && table != Table::Calls);
         let value = value.map(|value| {
-            self.values.extend_from_slice(value);
-            self.values.len() - value.len()..self.values.len()
+            self.bytes += value.len();
+            if value.len() > COPIED_BYTES_MAX {
+                return Value::Large(value);
+            }
+            self.values.extend_from_slice(&value);
+            Value::Small(self.values.len() - value.len()..self.values.len())
         });
         let batch = self.batches;
         self.versions.push(KeyVersion { batch, value, older });
@@ -153,7 +167,10 @@ impl Buffer {
     /// from later batches.
     fn value_at_batch(&self, newest: usize, batch: BatchNumber) -> Option<Option<&[u8]>> {
         let version = self.key_versions(newest).find(|version| version.batch <= batch)?;
-        Some(version.value.clone().map(|place| &self.values[place]))
+        Some(version.value.as_ref().map(|value| match value {
+            Value::Small(place) => &self.values[place.clone()],
+            Value::Large(bytes) => bytes.as_slice(),
+        }))
     }
 
     fn deleted_ranges_at_batch(&self, table: Table, batch: BatchNumber) -> impl Iterator<Item = &DeletedRange> {
@@ -236,7 +253,7 @@ impl Buffer {
 
     /// Returns an upper bound for the size of a RocksDB write batch that holds this buffer's changes. Range deletions are not counted.
     pub(super) fn batch_bytes(&self) -> usize {
-        self.key_bytes + self.values.len()
+        self.bytes
     }
 }
 
