@@ -58,3 +58,10 @@ pub fn stable_hash(bytes: &[u8]) -> u64 {
     hash.add(bytes);
     hash.finish()
 }
+
+/// Returns a hash by which a repeated request is told from another one. [`stable_hash`] would take a millisecond for each MiB, so it covers
+/// only the beginning, and CRC-32C the rest.
+pub fn content_hash(bytes: &[u8]) -> u64 {
+    let (head, rest) = bytes.split_at(bytes.len().min(4096));
+    stable_hash(head) ^ u64::from(crc32c::crc32c(rest))
+}

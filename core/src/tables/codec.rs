@@ -177,7 +177,7 @@ pub const VERSION: u8 = 6;
 /// format changes.
 const JOURNAL_VERSION: u8 = 3;
 const ENVELOPE_BYTES: usize = 2 + 4;
-/// Maximum size of the encoding buffer that a thread keeps for reuse. Few records are larger.
+/// Maximum size of a record after which a thread keeps its encoding buffer. A larger record takes the buffer with it.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
@@ -186,15 +186,17 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Calls `write` to fill the thread's reusable buffer, and returns a copy of the bytes. The copy has no spare capacity.
+/// Calls `write` to fill the thread's reusable buffer, and returns the bytes without spare capacity.
 fn encode_with_buffer(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut buffer = BUFFER.take();
     buffer.clear();
     write(&mut buffer);
-    let bytes = buffer.as_slice().to_vec();
-    if buffer.capacity() <= BUFFER_BYTES_MAX {
-        BUFFER.set(buffer);
+    if buffer.len() > BUFFER_BYTES_MAX {
+        buffer.shrink_to_fit();
+        return buffer;
     }
+    let bytes = buffer.as_slice().to_vec();
+    BUFFER.set(buffer);
     bytes
 }
 
@@ -212,9 +214,23 @@ fn write_header(kind: Kind, bytes: &mut Vec<u8>) {
     bytes.push(kind.version());
 }
 
+struct Appender<'a>(&'a mut Vec<u8>);
+
+impl bincode::enc::write::Writer for Appender<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
+        if bytes.len() > BUFFER_BYTES_MAX {
+            // Leave room for the fields that follow, so that they do not cause a copy of this one.
+            self.0.reserve(bytes.len() + BUFFER_BYTES_MAX);
+        }
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
 fn append_value<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
     // Encoding cannot fail. bincode fails only on I/O errors and on sequences of unknown length, and neither occurs here.
-    let written = bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard());
+    let written = bincode::serde::encode_into_writer(value, Appender(bytes), bincode::config::standard());
     debug_assert!(written.is_ok(), "plain data encodes");
 }
 

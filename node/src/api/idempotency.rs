@@ -38,7 +38,7 @@ impl RequestContext {
         Ok(Self {
             key: Some(key),
             // Equal requests get the same hash, because their map fields are encoded in sorted order.
-            content: hash::stable_hash(&request.encode_to_vec()),
+            content: hash::content_hash(&request.encode_to_vec()),
             ..Self::without_key(caller)
         })
     }

@@ -347,7 +347,7 @@ impl PollAnswer {
             let payload = attempt.payload.take();
             raw_json::write_with_member(&attempt, "payload", payload.as_deref())
         };
-        let start = format!("[{}]", Vec::from_iter(start.into_iter().map(write)).join(","));
+        let start = ["[", &Vec::from_iter(start.into_iter().map(write)).join(","), "]"].concat();
         let others =
             BTreeMap::from([("stop", stop), ("recall", recall), ("recorded", recorded), ("send_output", send_output)]);
         raw_json::write_with_member(&others, "start", Some(&start))
@@ -377,7 +377,7 @@ impl AttemptToStart {
         // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as Base64. That is intended, because
         // embedding such JSON could make the whole response unreadable for the worker.
         let is_json = serde_json::from_slice::<CheckedJson>(&action.payload).is_ok();
-        let payload = is_json.then(|| String::from_utf8_lossy(action.payload.trim_ascii()).into_owned());
+        let payload = str::from_utf8(action.payload.trim_ascii()).ok().filter(|_| is_json).map(str::to_owned);
         let is_binary = payload.is_none() && !action.payload.is_empty();
         let timeouts =
             (job.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap).then(|| stop_and_kill_timeouts(job.lease));

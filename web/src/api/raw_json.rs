@@ -36,7 +36,7 @@ pub(super) fn write_with_member(fields: &impl Serialize, name: &str, value: Opti
     // All keys are strings, so serializing cannot fail.
     let object = serde_json::to_string(fields).unwrap_or_default();
     match value.zip(object.strip_prefix('{')) {
-        Some((value, rest)) => format!("{{\"{name}\":{value},{rest}"),
+        Some((value, rest)) => ["{\"", name, "\":", value, ",", rest].concat(),
         None => object,
     }
 }

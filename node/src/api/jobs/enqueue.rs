@@ -14,7 +14,7 @@ use prost::Message;
 use sched_core::access::{ActionSummary, NamespaceRules};
 use sched_core::call::Call;
 use sched_core::config::Config;
-use sched_core::hash::stable_hash;
+use sched_core::hash::content_hash;
 use sched_core::ids::{RequestKey, TaskId};
 use sched_core::jobs::{APP_LABEL, CallOptions, CallStage, NewCall};
 use sched_core::limits::DURATION_MS_MAX;
@@ -97,7 +97,7 @@ fn prepare(
             }
             if let Some(key) = call.request_id.clone() {
                 context.key = Some(RequestKey::Caller { namespace: namespace.clone(), key });
-                context.content = stable_hash(&call.encode_to_vec());
+                context.content = content_hash(&call.encode_to_vec());
             }
         }
         let namespace = namespace.clone();
