@@ -137,9 +137,9 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
 
         # The code's new options hold once the old worker has gone, and the operator's rate outlasts the deployment.
         old.stop()
-        eventually("the new options hold", lambda: three.json("export", "shop.charge")[0]["policy"].get("tries") == 2)
-        assert "(in the code: not set)" in schedcli("get shop.charge")
         schedcli("resume shop.charge")
+        assert three.json("export", "shop.charge")[0]["policy"].get("tries") == 2
+        assert "(in the code: not set)" in schedcli("get shop.charge")
         eventually("five calls finish", lambda: len(charged()) >= len(before) + 5)
         check_other_job()
         assert len(charged()) == len(before) + 5

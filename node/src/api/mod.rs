@@ -36,8 +36,11 @@ use idempotency::RequestContext;
 use sched_core::Rejection;
 use sched_core::access::Access;
 use sched_core::call::Call;
+use sched_core::jobs::ReleaseId;
 use sched_proto::rpc::Rpc;
+use sched_proto::v1::ApplyAppRequest;
 use sched_storage::StateView;
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 use tonic::Status;
@@ -51,6 +54,16 @@ pub(crate) struct ApiContext {
     forecast: minutes::Forecast,
     /// Lets the workers of a namespace publish their jobs one after the other. A hash of the namespace selects the lock.
     publishing: [tokio::sync::Mutex<()>; 32],
+    /// Publications that wait for other workers to leave, by release.
+    held_back: parking_lot::Mutex<BTreeMap<ReleaseId, Arc<HeldBackPublication>>>,
+}
+
+/// A worker's request to publish its jobs, whose new options do not hold yet.
+struct HeldBackPublication {
+    caller: Caller,
+    call: Arc<ApplyAppRequest>,
+    /// Workers that disagree.
+    waiting_for: Vec<String>,
 }
 
 impl ApiContext {
@@ -61,6 +74,7 @@ impl ApiContext {
             leadership,
             forecast: Default::default(),
             publishing: Default::default(),
+            held_back: Default::default(),
         }
     }
 }

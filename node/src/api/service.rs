@@ -50,17 +50,18 @@ impl Handlers {
 
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Implements a gRPC service. Each row `call(Request) = function;` generates a method that delegates to `function`. All other methods are
-/// written out by hand after the rows.
+/// Implements a gRPC service. Each row `call(Request) = function;` generates a method that delegates to `function`. With `, after first`,
+/// the method calls `first` before. All other methods are written out by hand after the rows.
 macro_rules! serve {
     ($service:ident for $api:ident {
-        $($call:ident($request:ident) = $($function:ident)::+;)*
+        $($call:ident($request:ident) = $($function:ident)::+ $(, after $first:path)?;)*
     }
     $($others:tt)*) => {
         #[tonic::async_trait]
         impl $service for $api {
             $(async fn $call(&self, request: Request<$request>) -> RpcResult<<$request as sched_proto::rpc::Rpc>::Reply> {
                 let (api, request) = self.split(request)?;
+                $($first(&api).await;)?
                 Ok(Response::new($($function)::+(&api, request).await?))
             })*
             $($others)*
@@ -74,18 +75,18 @@ serve! {
         submit(SubmitRequest) = submit::submit_one;
         submit_many(SubmitManyRequest) = submit::submit_many;
         enqueue(EnqueueRequest) = enqueue::enqueue;
-        change_calls(ChangeCallsRequest) = sweeps::change_calls;
+        change_calls(ChangeCallsRequest) = sweeps::change_calls, after publish::complete_deployments;
         dequeue(DequeueRequest) = changes::dequeue;
         r#move(MoveRequest) = changes::reschedule_task;
         trigger(TriggerRequest) = changes::trigger;
-        retry(RetryRequest) = changes::retry;
+        retry(RetryRequest) = changes::retry, after publish::complete_deployments;
         resolve(ResolveRequest) = changes::resolve_lost_run;
         reset_clock(ResetClockRequest) = changes::reset_clock;
         cancel(CancelRequest) = changes::cancel;
         cancel_all(CancelAllRequest) = changes::cancel_all;
-        change_runs(ChangeRunsRequest) = change_runs::change_runs;
+        change_runs(ChangeRunsRequest) = change_runs::change_runs, after publish::complete_deployments;
         pause(PauseRequest) = changes::pause;
-        resume(ResumeRequest) = changes::resume;
+        resume(ResumeRequest) = changes::resume, after publish::complete_deployments;
         backfill(BackfillRequest) = changes::backfill;
         update(UpdateRequest) = definitions::update;
         apply(ApplyRequest) = apply::apply_task_definition;
@@ -116,7 +117,7 @@ serve! {
         list_calendars(ListCalendarsRequest) = calendars::list;
         list_groups(ListGroupsRequest) = groups::list;
         list_queues(ListQueuesRequest) = queues::list;
-        settle_queue(SettleQueueRequest) = sweeps::settle_queue;
+        settle_queue(SettleQueueRequest) = sweeps::settle_queue, after publish::complete_deployments;
         set_channel(SetChannelRequest) = channels::set;
         delete_channel(DeleteChannelRequest) = channels::delete;
         test_channel(TestChannelRequest) = channels::test;

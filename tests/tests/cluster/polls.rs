@@ -284,6 +284,26 @@ fn job_changes_once_all_workers_that_know_it_agree() {
     });
 }
 
+#[test]
+fn resume_and_retry_get_the_new_options_as_soon_as_the_old_worker_has_left() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let mut old = connect_release(node, "first", "periodic").await?;
+        put_app(node, "first", &json!([periodic("shop.a", "@daily")])).await?.json()?;
+        post_json(node, "/v1/tasks/shop.a/pause", "{}").await?;
+        for (tries, version, verb) in [(7, "second", "resume"), (8, "third", "calls/retry")] {
+            let (new, mut job) = (connect_release(node, version, "periodic").await?, periodic("shop.a", "@daily"));
+            job["policy"] = json!({"tries": tries});
+            put_app(node, version, &json!([job])).await?.json()?;
+            ensure!(newest_definition(node, "shop.a").await?["policy"]["tries"] != tries);
+            std::mem::replace(&mut old, new).send(node, &json!({"leave": true})).await?.json()?;
+            post_json(node, &format!("/v1/tasks/shop.a/{verb}"), "").await?;
+            ensure!(newest_definition(node, "shop.a").await?["policy"]["tries"] == tries, "{verb}");
+        }
+        Ok(())
+    });
+}
+
 async fn newest_definition(node: &Node, task: &str) -> Result<Value> {
     let list = node.http(("GET", &format!("/v1/tasks/{task}/revisions")), &[], "").await?.json()?;
     Ok(list["revisions"][0]["document"].clone())

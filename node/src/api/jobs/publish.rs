@@ -4,11 +4,11 @@
 //! when all releases that know the job and have workers agree on it. Workers keep repeating the call. A repeated call completes an
 //! interrupted change, and undoes an outdated change that arrived late. If nothing has to change, it proposes nothing.
 
-use crate::api::CallerApi;
 use crate::api::access::secrets::namespace_or_default;
 use crate::api::idempotency::RequestContext;
 use crate::api::tasks::apply::{submit_command, update_command};
 use crate::api::tasks::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables, load_task};
+use crate::api::{CallerApi, HeldBackPublication};
 use crate::auth::origin;
 use crate::leader::cluster::disk_guard;
 use crate::shared::StopOnFault;
@@ -39,6 +39,8 @@ use tonic::Code;
 const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
 /// Maximum number of workers that a reply lists as holding up a change.
 const NAMED_WORKERS_MAX: usize = 10;
+/// Maximum number of publications that the leader remembers for [`complete_deployments`].
+const HELD_BACK_MAX: usize = 16;
 
 pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
     call.namespace = namespace_or_default(call.namespace);
@@ -48,8 +50,9 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
     let _lock = api.publishing[stable_hash(call.namespace.as_bytes()) as usize % api.publishing.len()].lock().await;
     let (call, mut tries) = (Arc::new(call), 1..TRIES_ON_CONFLICT_MAX);
     loop {
-        let (now, owned, call) = (api.leader_time().await?, api.clone(), call.clone());
-        let Plan { mut reply, changes, retirements, .. } = api.compute(move || Plan::new(&owned, &call, now)).await??;
+        let (now, owned, sent) = (api.leader_time().await?, api.clone(), call.clone());
+        let Plan { own, mut reply, changes, retirements, .. } =
+            api.compute(move || Plan::new(&owned, &sent, now)).await??;
         match changes.propose(api, now).await {
             // An operator has just changed one of the jobs, or a call has created it.
             Err(ApiError(status))
@@ -66,7 +69,32 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
                 reply.dequeued.retain(|dequeued| *dequeued != name);
             }
         }
+        let mut held_back = api.held_back.lock();
+        held_back.remove(&own);
+        if !reply.waiting_for.is_empty() {
+            if held_back.len() == HELD_BACK_MAX {
+                held_back.pop_first();
+            }
+            let (caller, waiting_for) = (api.caller.clone(), reply.waiting_for.clone());
+            held_back.insert(own, Arc::new(HeldBackPublication { caller, call, waiting_for }));
+        }
         return Ok(reply);
+    }
+}
+
+/// Repeats the publications whose opponents have left. Their workers would do so within seconds, but an operator who stops the old workers
+/// and resumes or retries at once must not get the old options.
+pub(crate) async fn complete_deployments(api: &CallerApi) {
+    let held_back = api.held_back.lock().clone();
+    for (own, publication) in held_back {
+        let mut workers = find_workers(&api.replica.view(), &publication.call, own);
+        if workers.remove(&own).is_none_or(|sessions| sessions.is_empty()) {
+            api.held_back.lock().remove(&own);
+        } else if !workers.values().flatten().any(|session| publication.waiting_for.contains(&session.worker)) {
+            let publisher = CallerApi { caller: publication.caller.clone(), ..api.clone() };
+            // The worker gets the error when it repeats its request.
+            let _ = Box::pin(apply_app(&publisher, (*publication.call).clone())).await;
+        }
     }
 }
 
