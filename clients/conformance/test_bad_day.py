@@ -127,7 +127,7 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
 
         # The alert has the command that retries its calls.
         deploy("mended")
-        eventually("both versions serve the job", lambda: job()["workers"] == 2)
+        eventually("both versions serve the job", lambda: job()["versions"] == 2)
         advice = alerted("opened", "TimeoutError")[0]["advice"].split("`")[1]
         assert advice.split()[-1] in details
         assert schedcli(advice.removeprefix("schedcli")) == f"{half} retried\n"
@@ -142,7 +142,7 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         assert "(in the code: not set)" in schedcli("get shop.charge")
         eventually("five calls finish", lambda: len(charged()) >= len(before) + 5)
         check_other_job()
-        assert len(charged()) == len(before) + 5
+        assert len(charged()) == len(before) + 5 and job()["ends_per_minute"] == 1
 
         schedcli("update shop.charge --unset rate")
         expected = [*range(0, FAILING, 2), *range(FAILING, FAILING + FLOOD + 1)]

@@ -110,6 +110,8 @@ await test('jobs', async open => {
 
   // The mend starts beside the old worker. The operator's rate outlasts it, and the editor keeps the task a job.
   const mended = await deploy('2', '5m', () => undefined);
+  await go('tasks/shop.charge');
+  await see('2 versions');
   await broken.stop();
   await until('the new options hold', async () => !(await mended.publish()).waiting_for?.length);
   await go('tasks/shop.charge/edit');

@@ -45,6 +45,7 @@ pub(super) fn job_details(job: &v1::Job) -> String {
         ("per minute", Some(format!("{} arrive, {} end", job.arrivals_per_minute, job.ends_per_minute))),
         ("backlog", job.oldest_unix_ms.map(|due| format!("{} old, {outlook}", format_age(due)))),
         ("workers", Some(job.workers.to_string())),
+        ("versions", (job.versions > 1).then(|| format!("{}; new options hold once they agree", job.versions))),
     ]);
     let overrides = job.overrides.iter().map(|policy| {
         let in_code = policy.in_code.as_deref().unwrap_or("not set");

@@ -6,14 +6,15 @@ use sched_core::access::Access;
 use sched_core::history::minute::{MINUTE_MS, start_of_minute};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
-use sched_core::jobs::{CallStage, JobMinute};
+use sched_core::jobs::{CallStage, JobMinute, ReleaseId};
 use sched_core::plan::WorkerRequirements;
-use sched_core::tables::{Key, View, keys, read_record};
+use sched_core::tables::{Key, Table, View, keys, read_record};
 use sched_core::task::{PolicySpec, Task, TaskStatus};
 use sched_core::workers::session::Session;
 use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
+use std::collections::BTreeSet;
 
 /// Maximum number of lanes that are searched for a job's oldest waiting call.
 const SEARCHED_LANES_MAX: usize = 16;
@@ -47,7 +48,18 @@ impl JobReader {
         }
         let (wanted, waiting) = (WorkerRequirements::for_task(status), job.count(&CallStage::WAITING));
         let [scheduled, _, _, running, failed, finished, _] = job.counts;
-        let [arrivals, ends] = self.rates(view, id, task)?;
+        let workers = || self.workers.iter().flatten().filter(|worker| wanted.allows_session(worker));
+        let [arrivals, mut ends] = self.rates(view, id, task)?;
+        // The average lags behind a pause or a new rate. Calls outside lane 0 may have a rate for each group key.
+        let (from, to) = keys::Lane::with(id).starting_at(1);
+        if status.pause.is_some() && running == 0 {
+            ends = 0;
+        } else if let Some(rate) = status.policy.run.rate
+            && waiting > 0
+            && view.scan(Table::Jobs, &from, &to, 1)?.is_empty()
+        {
+            ends = ends.min(per_minute(rate.starts.into(), rate.window_ms));
+        }
         // A burst stays in the rate of arrivals for up to two minutes. So the estimate assumes that at most five calls arrive in as much
         // time as has passed since the newest one.
         let newest = state::read_run(view, RunId::new(id, status.newest_run))?;
@@ -60,7 +72,8 @@ impl JobReader {
             failed,
             finished,
             oldest_unix_ms: if waiting > 0 { oldest_waiting_call(view, id)? } else { None },
-            workers: self.workers.iter().flatten().filter(|worker| wanted.allows_session(worker)).count() as u32,
+            workers: workers().count() as u32,
+            versions: BTreeSet::from_iter(workers().map(|worker| ReleaseId::of_worker(&worker.labels))).len() as u32,
             arrivals_per_minute: arrivals,
             ends_per_minute: ends,
             drained_in_ms: (waiting * MINUTE_MS.unsigned_abs())

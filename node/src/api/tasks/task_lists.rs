@@ -560,7 +560,7 @@ mod tests {
         let running = task_query(TaskOrder::Unspecified, &[TaskState::Running], "");
         assert_eq!(list_all_pages(&tables, &viewer, &running, 1), [2, 1]);
         // The job was created at second 1. After a day, the ring of minutes has come round to the same record.
-        for (second, rates) in [(11, (1800, 12)), (61, (300, 2)), (121, (0, 0)), (86_411, (0, 0))] {
+        for (second, rates) in [(11, (1800, 0)), (61, (300, 0)), (121, (0, 0)), (86_411, (0, 0))] {
             let jobs = TaskQuery { jobs: true, now: Timestamp::from_millis(second * 1000), ..TaskQuery::default() };
             let page = list_page((&tables, &viewer), &jobs, (0, Vec::new()), 9);
             let [v1::Task { job: Some(job), .. }] = &page.tasks[..] else { panic!("{page:?}") };
