@@ -129,6 +129,8 @@ await test('jobs', async open => {
   await counts('200 100 0');
   await go('tasks/shop.charge');
   await row('#causes', BAD_CARD).getByText('Dismiss these').click();
+  await see('100 ×');
+  await press(page, 'Dismiss failed calls of shop.charge');
   await see(/calls dismissed/);
   await press(page, 'Resume');
   await counts('0 0 200');

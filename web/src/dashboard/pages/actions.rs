@@ -111,7 +111,8 @@ const ACTION_SPECS: [ActionSpec; 24] = [
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished"),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again"),
     spec(ActionKind::Calls(CallChange::Retry), "retry-calls", Task, "retried"),
-    spec(ActionKind::Calls(CallChange::Dismiss), "dismiss-calls", Task, "dismissed"),
+    spec(ActionKind::Calls(CallChange::Dismiss), "dismiss-calls", Task, "dismissed")
+        .confirm("Dismiss failed calls of", "They no longer count as failures, and can be retried only one by one."),
     spec(ActionKind::Calls(CallChange::Cancel), "cancel-calls", Task, "cancelled")
         .confirm("Cancel all calls of", "Calls that wait, are due later or run are ended. New calls still run."),
     spec(ActionKind::Rate, "rate", Task, "rate saved"),
@@ -359,7 +360,7 @@ impl Action {
                 let call = v1::ChangeCallsRequest { request: key, task, change: change.into(), filter };
                 let sweep = request.send(call).await?;
                 let rest = match sweep.skipped {
-                    _ if !sweep.done => " so far. The rest follow in the background",
+                    _ if !sweep.done => return Ok(format!("The calls are {done} in the background.")),
                     0 => "",
                     _ => ". The others are lost, or a later call has their key",
                 };
@@ -489,9 +490,13 @@ async fn show_confirmation(
     back: &str,
 ) -> Result<Response, Problem> {
     let (all, subject) = (action.items.len(), action.spec.target);
+    let mut lines = vec![consequence.to_owned()];
     let what = match (action.items.as_slice(), subject) {
         ([item], Task) => {
             let found = request.fetch_task(item).await.unwrap_or_default().task;
+            let causes = found.iter().flat_map(|task| &task.job).flat_map(|job| &job.causes);
+            let named = causes.filter(|cause| action.fields.get("do").split_whitespace().nth(2) == Some(&cause.id));
+            lines.extend(named.map(|cause| format!("{} × {}", format_number(cause.count), cause.title)));
             found.as_ref().map_or_else(|| format!("task {item}"), task_name)
         }
         ([item], Run) => format!("run {item}"),
@@ -499,7 +504,6 @@ async fn show_confirmation(
         ([item], _) => item.clone(),
         _ => format_count(all as u64, subject.as_ref()),
     };
-    let mut lines = vec![consequence.to_owned()];
     if !action.cursor.is_empty() {
         lines.push(format!("These are the first {}. The others follow step by step.", format_number(all as u64)));
     }
