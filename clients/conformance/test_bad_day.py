@@ -108,6 +108,7 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         check_other_job()
         eventually("the calls fail, and others reach the API", lambda: job()["failed"] == FAILING and charged(), BACKLOG_LIMIT)
         eventually("two alerts", lambda: alerted("opened", "TimeoutError") and alerted("opened", "KeyError"), 2 * SOON)
+        assert "failed calls with the same cause" in alerted("opened", "KeyError")[0]["text"]
 
         # The pause also holds prefetched calls, and a call that comes later.
         schedcli("pause shop.charge")

@@ -28,7 +28,7 @@ use message::Message;
 use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format};
 use sched_core::alerts::notice::{Event, Notification, Stage};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::alerts::report::Report;
+use sched_core::alerts::report::{Incident, Report};
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
 use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
@@ -283,6 +283,15 @@ fn compose(shared: &SharedNodeState, destination: &Destination, numbers: &[u64])
     };
     let read = |number: &u64| read_record(&view, &Key::Notice(*number)).or_stop();
     let mut notices: Vec<Notification> = numbers.iter().filter_map(read).collect();
+    for notice in &mut notices {
+        // The notification was stored at the first failure, and thousands may have followed since.
+        if let (Event::Problem { id, .. }, Incident::CallsFailed { .. }) = (&notice.event, &notice.report.incident)
+            && !notice.report.is_rerouted
+            && let Some(problem) = Problem::read(&view, id).or_stop()
+        {
+            notice.report = problem.report;
+        }
+    }
     let newest = notices.last().map_or(now, |notice| notice.at);
     if format.tracks_incidents() && notices.iter().any(|notice| matches!(notice.event, Event::End { .. })) {
         return Some((
