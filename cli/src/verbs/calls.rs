@@ -62,11 +62,14 @@ pub(super) async fn sweep(
     };
     if !is_confirmed {
         let which = match filter {
-            Some(_) => "matching",
-            None if cancels_all => "unfinished",
-            None => "failed",
+            Some(v1::CallFilter { key: None, .. }) => {
+                "the calls whose last try has failed that way, unless they were retried since"
+            }
+            Some(_) => "the matching calls",
+            None if cancels_all => "all unfinished calls",
+            None => "all failed calls",
         };
-        confirm_loss(&format!("{} all {which} calls", State(change)).to_lowercase(), &words[0], &job)?;
+        confirm_loss(&format!("{} {which}", State(change)).to_lowercase(), &words[0], &job)?;
     }
     let id = TaskRef::Id(TaskId(id));
     let task = Some(to_wire::task_ref(&id));

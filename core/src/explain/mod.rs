@@ -384,6 +384,9 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         let name = task.spec.name.as_deref().unwrap_or_default();
         let used = run.tries.saturating_sub(run.tries_before.unwrap_or(0));
         lines.push(format!("It calls job {name:?}, and has used {used} of {} tries.", run.tries_max(status)));
+        if run.state == RunState::Failed && run.failure_cause().is_none() {
+            lines.push("It was dismissed, and no longer counts as a failure of its job.".to_owned());
+        }
         if status.pause.is_some() && run.state.is_pending() {
             lines.push("Its job is paused.".to_owned());
         }

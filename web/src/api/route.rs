@@ -282,7 +282,7 @@ fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
 /// Reads a request body. The node's server limits how long this may take and how much memory it may use.
 async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     let too_large = || {
-        let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send several requests");
+        let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send several requests, or smaller values");
         Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
     };
     let length = parts.headers.get(header::CONTENT_LENGTH);

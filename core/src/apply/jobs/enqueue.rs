@@ -53,7 +53,8 @@ pub(crate) fn enqueue(
     if backlog_bytes(ctx)? > quota.max(before) {
         let what = format!(
             "the waiting and failed calls of namespace {namespace:?} take {before} bytes, and these calls would exceed its quota of \
-             {quota}; add workers, cancel or dismiss calls, or raise the quota with `schedcli namespace set --backlog-max`"
+             {quota}; add workers, cancel or dismiss calls, or raise the quota with \
+             `schedcli namespace set {namespace} --backlog-max SIZE`"
         );
         return Err(Rejection::overloaded(what, 5000).into());
     }
