@@ -117,6 +117,8 @@ def test_rate_and_concurrency_count_for_each_group_key(app: Application) -> None
 
 def test_calls_over_the_quota_are_refused_until_there_is_space(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
     app.cluster.cli("namespace", "set", app.name, "--backlog-max", "1MiB")
+    # The first request creates an admin token, which cannot be done with a namespace.
+    app.cluster.api("GET", "/status")
     monkeypatch.setenv("SCHED_NAMESPACE", app.name)
     first = app.client.enqueue("echo", {"value": "x" * 1_030_000})
     with pytest.raises(DriverError, match="quota"):
@@ -126,3 +128,5 @@ def test_calls_over_the_quota_are_refused_until_there_is_space(app: Application,
     app.submit("echo", large)
     app.client.call("cancel", id=first)
     app.client.enqueue("echo", large)
+    with pytest.raises(DriverError, match=r"known to be enqueued: .*quota"):
+        app.client.call("enqueue_many", job="echo", args=[{"value": "x" * 300}] * 3000)

@@ -52,8 +52,8 @@ class App:
         return register
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
-        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are validated before anything is sent. If an error occurs while
-        sending, some calls may already be enqueued.
+        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are validated before anything is sent. If a later batch
+        fails, this raises :class:`errors.PartlyEnqueued`.
         """
         calls, backend = list(calls), self._backend
         runs = backend.enqueue_calls(call.document for call in calls)

@@ -11,7 +11,7 @@ from typing import Any, Self
 from urllib.parse import quote, urlencode
 
 from .encoding import to_json
-from .errors import NotFound, SchedError, Unreachable, from_problem
+from .errors import NotFound, PartlyEnqueued, SchedError, Unreachable, from_problem
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
 
@@ -110,9 +110,16 @@ class Client:
         return accepted
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any]]) -> list[str]:
-        """Sends calls of jobs in batches, and returns the ids of their runs. After an error, earlier batches stay enqueued."""
-        path, batches = f"/v1/calls?{self._scope}", _join_batches([to_json(call) for call in calls])
-        return [run for batch in batches for run in self._transport.request("POST", path, batch, deadline=self.deadline)["runs"]]
+        """Sends calls of jobs in batches, and returns the ids of their runs."""
+        runs: list[str] = []
+        try:
+            for batch in _join_batches([to_json(call) for call in calls]):
+                runs += self._transport.request("POST", f"/v1/calls?{self._scope}", batch, deadline=self.deadline)["runs"]
+        except SchedError as error:
+            if runs:
+                raise PartlyEnqueued(f"only the first {len(runs)} calls are known to be enqueued: {error}", runs) from error
+            raise
+        return runs
 
     def get_run(self, run: str) -> Record:
         """Reads a run, such as ``"42:3"``."""

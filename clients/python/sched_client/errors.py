@@ -1,6 +1,6 @@
 """Exceptions, with one class for each kind of error."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 
@@ -10,6 +10,14 @@ class SchedError(Exception):
 
 class WrongArguments(SchedError, TypeError):
     """The arguments do not fit the job's signature, or are too large. Nothing was enqueued."""
+
+
+class PartlyEnqueued(SchedError):
+    """``enqueue_many`` has failed after the cluster accepted the first calls. ``runs`` has their ids, and ``__cause__`` is the error."""
+
+    def __init__(self, message: str, runs: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.runs = runs
 
 
 class JobFailed(SchedError):
