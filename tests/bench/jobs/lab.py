@@ -70,7 +70,7 @@ class Lab:
     def __init__(self):
         self.dir = Path(tempfile.mkdtemp(prefix="sched-bench-"))
         self.dir.chmod(0o755)
-        self.servers, self.others = [], []
+        self.servers, self.others, self.disks = [], [], []
         self.sync_delay_us = 0
         self.syncs = self.dir / "syncs"
         self.syncs.write_bytes(bytes(8))
@@ -87,7 +87,14 @@ class Lab:
                 with suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
             process.wait()
+        for disk in self.disks:
+            subprocess.run(["umount", "--lazy", disk], check=False)
         shutil.rmtree(self.dir, ignore_errors=True)
+
+    def mount_disk(self, name, size):
+        """Creates a folder on a file system of its own."""
+        self.disks.append(self.dir / name)
+        subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "-o", f"size={size},mode=700", "none", self.disks[-1]], check=True)
 
     def server(self, *command, **options):
         """Starts a process whose cost counts."""
@@ -105,7 +112,7 @@ class Lab:
         servers = [process.pid for process in self.servers]
 
         def read():
-            return time.time(), struct.unpack("Q", self.syncs.read_bytes())[0], *usage(servers)
+            return (time.time(), struct.unpack("Q", self.syncs.read_bytes())[0], *usage(servers))
 
         before = read()
 

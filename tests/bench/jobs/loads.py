@@ -4,14 +4,17 @@ import asyncio
 import json
 import re
 import secrets
+import shutil
 import ssl
 import sys
 import threading
 import time
 import urllib.request
+from contextlib import suppress
 
 import systems
 from lab import Lab, quantile, until, usage
+from sched_client import Client, SchedError
 from systems import daily, every_ten_seconds, instant, lateness_ms, now_ms, task
 
 # ---- for all systems ----
@@ -54,7 +57,7 @@ def prefetch(lab, start):
 def cron(lab, start, count=20_000, lead=25):
     """Daily schedules are due in the same second, for one worker."""
     system = start(lab)
-    jobs, due = system.worker(64, verb="poll"), int(time.time()) + (lead // 2 if start is systems.Sched else lead)
+    jobs, due = (system.worker(64, verb="poll"), int(time.time()) + (lead // 2 if start is systems.Sched else lead))
     system.schedule(count, daily(due))
     wait_for(due)
     end = lab.meter()
@@ -96,7 +99,7 @@ def midnight(lab, start, count=100_000):
 
     status = until(is_over, 900)
     # A missed occurrence is cheaper than a run, so only runs count.
-    row, run = end(count - status["missed"]), cluster.client.request("GET", f"/v1/runs/{urgent}:1")
+    row, run = (end(count - status["missed"]), cluster.client.request("GET", f"/v1/runs/{urgent}:1"))
     return {**row, "missed": status["missed"], "urgent_ms": lateness_ms(run), "elections": status["term"] - term}
 
 
@@ -227,17 +230,40 @@ def deep(lab, start, count=100_000):
 def large(lab, start, rate=20, seconds=30):
     """Calls with almost 1 MiB of random text each arrive and run, beside small calls."""
     cluster = start(lab)
-    term, jobs, lateness = cluster.status()["term"], cluster.worker(16), small_calls(cluster)
+    term, jobs, lateness = (cluster.status()["term"], cluster.worker(16), small_calls(cluster))
     end = lab.meter()
     lab.other(*cluster.command("feed", rate, seconds, 2**20 - 64))
     until(lambda: len(jobs) >= rate * seconds, seconds + 60)
     return {**end(len(jobs)), "p99_ms": quantile(lateness(), 0.99), "elections": cluster.status()["term"] - term}
 
 
+def small_disks(lab, start, rounds=8):
+    """On disks of 700 MiB, calls with 30 KiB of random text fill the quota and are worked off, again and again. Needs root."""
+    for n in range(3):
+        lab.mount_disk(f"n{n}", "700m")
+    cluster, row = start(lab, history=0), {"refused": 0, "free_mib": 700}
+    caller, jobs, accepted = Client(deadline=2), cluster.worker(16), 0
+
+    def is_accepted(namespace, count, size):
+        calls = [{"job": "t.t", "args": {"due": 0, "pad": secrets.token_urlsafe(3 * size // 4)}} for _ in range(count)]
+        row["free_mib"] = min(row["free_mib"], *(shutil.disk_usage(disk).free >> 20 for disk in lab.disks))
+        with suppress(SchedError):
+            return caller.request("POST", f"/v1/calls?namespace={namespace}", calls)
+
+    for _ in range(rounds):
+        until(lambda: caller.request("POST", "/v1/tasks/t.t/pause", {}))
+        while is_accepted("default", 20, 30 << 10):
+            accepted += 20
+        row["refused"] += not is_accepted("other", 1, 0)
+        cluster.client.request("POST", "/v1/tasks/t.t/resume")
+        until(lambda: len(jobs) >= accepted)
+    return {**row, "accepted": accepted / rounds}
+
+
 def idle_workers(lab, start, count=500):
     """Workers of a queue without runs poll, each on a connection of its own."""
     cluster, answered = start(lab), set()
-    address, token = cluster.leader(), cluster.client.request("POST", "/v1/tokens", {"name": "idle", "role": "worker"})["token"]
+    address, token = (cluster.leader(), cluster.client.request("POST", "/v1/tokens", {"name": "idle", "role": "worker"})["token"])
     trusted = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/trust").read()
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(cadata=trusted.decode())

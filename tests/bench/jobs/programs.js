@@ -6,7 +6,7 @@ const { appendFileSync } = require("node:fs");
 const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT, BENCH_APP } = process.env;
 const [verb, a, b, bytes] = process.argv.slice(2);
 const now = () => performance.timeOrigin + performance.now();
-const pad = "x".repeat(256);
+const pad = bytes ? randomBytes(0.75 * bytes).toString("base64") : "x".repeat(256);
 let jobs = [];
 const started = (due) => void jobs.push(now(), now() - due);
 const times = (count, make) => Array.from({ length: count }, (_, n) => make(n));
@@ -61,7 +61,7 @@ const systems = {
 
 (async () => {
   const system = await systems[BENCH_SYSTEM]();
-  const job = () => ({ due: now(), pad: bytes ? randomBytes(0.75 * bytes).toString("base64") : pad });
+  const job = () => ({ due: now(), pad });
   if (verb == "work" || verb == "poll") {
     await (system[verb] ?? system.work)(+a, +b);
     return setInterval(() => jobs.length && (appendFileSync(BENCH_STARTS, `${jobs.join(" ")}\n`), (jobs = [])), 100);

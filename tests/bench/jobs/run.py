@@ -43,11 +43,12 @@ VARIANTS = {
     "disk_waiting": "disk",
     "disk_finished": "disk:50000:16",
 }
-#: Loads that take many minutes, and run only if they are named.
+#: Loads that take many minutes or need root, and run only if they are named.
 LONG = {
     "midnight:1000000": ("a million cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "deep:10000000": ("ten million waiting calls of one job", DEEP, []),
     "keys": ("3,000,000 request keys", "refused", []),
+    "small_disks": ("backlogs on disks of 700 MiB, beside another namespace", "accepted refused free_mib", []),
 }
 FIGURES = {
     "missed": "missed",
@@ -64,6 +65,8 @@ FIGURES = {
     "deleted_s": "deleted after, s",
     "core_percent": "% of a core",
     "refused": "refused",
+    "accepted": "calls in one backlog",
+    "free_mib": "least free space, MiB",
     "bytes": "bytes of a call in a node's tables",
     "enqueued_s": "enqueued a second",
     "node_mib": "memory of the largest node, MiB",
@@ -145,7 +148,7 @@ def main():
     for load in flags.loads or LOADS:
         peers = {**LOADS, **LONG}[load][2]
         turns = [system for system in columns if system not in PEERS or system in peers]
-        if flags.against and load.startswith(("deep", "large")) and '"/calls"' not in (flags.against / "docs/openapi.json").read_text():
+        if flags.against and load.startswith(("deep", "large", "small")) and '"/calls"' not in (flags.against / "docs/openapi.json").read_text():
             turns.remove("before")
         results[load] = {system: [] for system in turns}
         for _ in range(flags.rounds):
