@@ -112,7 +112,7 @@ class Lab:
         servers = [process.pid for process in self.servers]
 
         def read():
-            return (time.time(), struct.unpack("Q", self.syncs.read_bytes())[0], *usage(servers))
+            return time.time(), struct.unpack("Q", self.syncs.read_bytes())[0], *usage(servers)
 
         before = read()
 

@@ -57,7 +57,7 @@ def prefetch(lab, start):
 def cron(lab, start, count=20_000, lead=25):
     """Daily schedules are due in the same second, for one worker."""
     system = start(lab)
-    jobs, due = (system.worker(64, verb="poll"), int(time.time()) + (lead // 2 if start is systems.Sched else lead))
+    jobs, due = system.worker(64, verb="poll"), int(time.time()) + (lead // 2 if start is systems.Sched else lead)
     system.schedule(count, daily(due))
     wait_for(due)
     end = lab.meter()
@@ -99,7 +99,7 @@ def midnight(lab, start, count=100_000):
 
     status = until(is_over, 900)
     # A missed occurrence is cheaper than a run, so only runs count.
-    row, run = (end(count - status["missed"]), cluster.client.request("GET", f"/v1/runs/{urgent}:1"))
+    row, run = end(count - status["missed"]), cluster.client.request("GET", f"/v1/runs/{urgent}:1")
     return {**row, "missed": status["missed"], "urgent_ms": lateness_ms(run), "elections": status["term"] - term}
 
 
@@ -230,7 +230,7 @@ def deep(lab, start, count=100_000):
 def large(lab, start, rate=20, seconds=30):
     """Calls with almost 1 MiB of random text each arrive and run, beside small calls."""
     cluster = start(lab)
-    term, jobs, lateness = (cluster.status()["term"], cluster.worker(16), small_calls(cluster))
+    term, jobs, lateness = cluster.status()["term"], cluster.worker(16), small_calls(cluster)
     end = lab.meter()
     lab.other(*cluster.command("feed", rate, seconds, 2**20 - 64))
     until(lambda: len(jobs) >= rate * seconds, seconds + 60)
@@ -263,7 +263,7 @@ def small_disks(lab, start, rounds=8):
 def idle_workers(lab, start, count=500):
     """Workers of a queue without runs poll, each on a connection of its own."""
     cluster, answered = start(lab), set()
-    address, token = (cluster.leader(), cluster.client.request("POST", "/v1/tokens", {"name": "idle", "role": "worker"})["token"])
+    address, token = cluster.leader(), cluster.client.request("POST", "/v1/tokens", {"name": "idle", "role": "worker"})["token"]
     trusted = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/trust").read()
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(cadata=trusted.decode())
