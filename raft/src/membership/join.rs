@@ -162,6 +162,9 @@ async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) ->
     // Also check `core.is_removed`, which detects a removal that is committed but not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));
     if !is_removed {
+        if request.was_member && core.is_leader() && core.membership().get_node(&node).is_none() {
+            return Err(RaftError::Membership(format!("the removal of node {node} is not committed yet")));
+        }
         let added = add_or_update_member(core, node, address, Some(sender.key)).await;
         return added.map(|()| MemberStatus::Member);
     }
@@ -187,6 +190,7 @@ pub(crate) async fn add_or_update_member(
     if !core.is_leader() {
         return Err(RaftError::NotLeader { leader: core.leader() });
     }
+    let was_member = core.membership().get_node(&node).is_some();
     let addresses = verify_address(core, node, peer_address).await?;
     if key.is_some_and(|key| key != addresses.key) {
         let why = format!("{peer_address}: node {node} has another key there");
@@ -196,6 +200,10 @@ pub(crate) async fn add_or_update_member(
     let change = match members.get(&node) {
         Some(known) if *known == addresses => return Ok(()),
         Some(_) => ChangeMembers::SetNodes(BTreeMap::from([(node, addresses)])),
+        // The removal may have happened while the address was checked.
+        None if was_member || core.was_removed(node) => {
+            return Err(RaftError::Membership(format!("node {node} was removed from the cluster")));
+        }
         None if members.len() >= crate::record::MEMBERS_MAX => {
             let max = crate::record::MEMBERS_MAX;
             return Err(RaftError::Membership(format!("the cluster already has the maximum of {max} members")));

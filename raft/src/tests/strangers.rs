@@ -257,3 +257,16 @@ async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     second.stop().await;
     cluster.stop_all().await;
 }
+
+/// A node that sees its own removal asks whether it is still a member. The removal can commit while the leader checks its address.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_member_that_still_answers_is_not_added_again() {
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
+    let leader = cluster.leader().await;
+    let leaves = cluster.follower(leader);
+    let (replica, removed) = (cluster.replica(leader), cluster.replica(leaves).node());
+    replica.remove(removed).await.unwrap();
+    let refused = replica.add_learner(removed, cluster.nodes[leaves].address.to_string()).await.unwrap_err();
+    assert!(refused.to_string().contains("was removed"), "{refused}");
+    cluster.stop_all().await;
+}
