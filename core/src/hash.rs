@@ -59,8 +59,8 @@ pub fn stable_hash(bytes: &[u8]) -> u64 {
     hash.finish()
 }
 
-/// Returns a hash by which a repeated request is told from another one. [`stable_hash`] would take a millisecond for each MiB, so it covers
-/// only the beginning, and CRC-32C the rest.
+/// Returns the checksum of a request, which detects a request key that is reused with other content. FNV-1a covers the first 4 KiB, and the
+/// faster CRC-32C covers the rest.
 pub fn content_hash(bytes: &[u8]) -> u64 {
     let (head, rest) = bytes.split_at(bytes.len().min(4096));
     stable_hash(head) ^ u64::from(crc32c::crc32c(rest))

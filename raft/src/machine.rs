@@ -58,7 +58,7 @@ pub(crate) struct StateMachine {
     board: ApplyPublisher,
     faults: FirstFailureCell,
     members: Members,
-    /// What is left of [`INLINE_APPLY_SKIPS`].
+    /// Number of coming batches that go straight to another thread.
     skips: u32,
 }
 

@@ -82,8 +82,8 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
     }
 }
 
-/// Repeats the publications whose opponents have left. Their workers would do so within seconds, but an operator who stops the old workers
-/// and resumes or retries at once must not get the old options.
+/// Repeats the publications that no old worker holds back any more. The new workers would do so within seconds, but an operator who
+/// stops the old workers and resumes or retries at once must not get the old options.
 pub(crate) async fn complete_deployments(api: &CallerApi) {
     let held_back = api.held_back.lock().clone();
     for (own, publication) in held_back {
