@@ -67,7 +67,9 @@ impl Item {
             Event::Problem { id, stage, .. } => format!("{id} {}", stage.as_str()),
             Event::End { attempts, .. } => attempts.to_string(),
         };
-        let run = report.run.map(|run| run.to_string()).unwrap_or_default();
+        // A report of failed calls names the newest one, which can change between two tries.
+        let is_fixed = !matches!(report.incident, Incident::CallsFailed { .. });
+        let run = report.run.filter(|_| is_fixed).map(|run| run.to_string()).unwrap_or_default();
         hash_to_id(&format!("{namespace} {cause} {run} {at}"))
     }
 
