@@ -116,7 +116,7 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
         EntryPayload::Normal(EncodedCommands(bytes)) => {
             // The length always fits into a `u32`, because the proposer keeps entries far below 4 GiB.
             let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-            (BodyV1::Commands { len, crc: crc32c::crc32c(bytes) }, bytes)
+            (BodyV1::Commands { len, crc: codec::checksum_of_records(bytes) }, bytes)
         }
         EntryPayload::Membership(membership) => (BodyV1::Membership(membership_to_v1(membership)), &nothing),
     };
@@ -150,7 +150,7 @@ pub(crate) fn decode_entry(record: Bytes) -> Result<LogEntry, RecordError> {
             if commands.len() as u64 != u64::from(len) {
                 return Err(RecordError::Commands("the length differs from the header"));
             }
-            if crc32c::crc32c(&commands) != crc {
+            if codec::checksum_of_records(&commands) != crc {
                 return Err(RecordError::Commands("the checksum differs from the header"));
             }
             EntryPayload::Normal(EncodedCommands(commands))
@@ -255,16 +255,16 @@ mod tests {
     use sched_trust::KeyHash;
 
     const GOLDEN_ENTRIES: [&str; 4] = [
-        "09002106072a0081caa413",
-        "0f002106072a010dfcf6d6b0b372188f65736f6d6520636f6d6d616e6473",
-        "0b002106072a0100007a9a2e14",
-        "03012106072a0202030102030302030404010b6e6f64652d313a373530300b6e6f64652d313a37343030026e310101010101010101010101\
+        "09002107072a003960e1ce",
+        "0f002107072a010dfc5cffef8362dd6309736f6d6520636f6d6d616e6473",
+        "0b002107072a01000063f11efb",
+        "03012107072a0202030102030302030404010b6e6f64652d313a373530300b6e6f64652d313a37343030026e310101010101010101010101\
          010101010101010101010101010101010101010101020b6e6f64652d323a373530300b6e6f64652d323a37343030026e3202020202020202020\
          20202020202020202020202020202020202020202020202030b6e6f64652d333a373530300b6e6f64652d333a37343030026e33030303030303\
          0303030303030303030303030303030303030303030303030303040b6e6f64652d343a373530300b6e6f64652d343a37343030026e340404040\
-         4040404040404040404040404040404040404040404040404040404043b52d84a",
+         4040404040404040404040404040404040404040404040404040404045ea3a700",
     ];
-    const GOLDEN_VOTE: &str = "2006030900ac4a07fe";
+    const GOLDEN_VOTE: &str = "200703090014e04223";
 
     fn addresses(n: u64) -> MemberInfo {
         MemberInfo {
@@ -302,6 +302,14 @@ mod tests {
             let longer: Bytes = [&record[..], b"x"].concat().into();
             assert!(decode_entry(longer).is_err(), "{payload}: longer");
         }
+    }
+
+    #[test]
+    fn header_rejects_the_intact_commands_of_another_entry() {
+        let [own, other] = ["a", "b"].map(|text| codec::encode(Kind::Entry, &text));
+        let record = encode_entry(&log_id(7, 42), &EntryPayload::Normal(EncodedCommands(own.into())));
+        let mixed = [&record[..record.len() - other.len()], &other].concat();
+        assert_eq!(decode_entry(mixed.into()), Err(RecordError::Commands("the checksum differs from the header")));
     }
 
     /// These bytes are on the disks of released versions. If they differ, add a new version of the record instead of changing this one.

@@ -166,6 +166,7 @@ fn core_dependencies_are_known() {
         "bincode",
         "chrono",
         "crc32c",
+        "crc32fast",
         "jiff",
         "rrule",
         "serde",

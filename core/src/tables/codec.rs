@@ -172,7 +172,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 6;
+pub const VERSION: u8 = 7;
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still read their journals after the nodes'
 /// format changes.
 const JOURNAL_VERSION: u8 = 3;
@@ -237,6 +237,13 @@ fn append_value<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
 fn append_checksum(bytes: &mut Vec<u8>) {
     let crc = crc32c::crc32c(bytes);
     bytes.extend_from_slice(&crc.to_le_bytes());
+}
+
+/// Returns a checksum (CRC-32 of IEEE 802.3) for bytes that contain whole records.
+///
+/// CRC-32C cannot tell two records of the same length apart: each record ends with its own CRC-32C, which cancels out its contents.
+pub fn checksum_of_records(bytes: &[u8]) -> u32 {
+    crc32fast::hash(bytes)
 }
 
 /// A command as it is encoded inside an entry.

@@ -6,6 +6,7 @@
 //! memory per entry.
 
 use crate::record::LogPosition;
+use sched_core::tables::codec;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -36,7 +37,7 @@ pub(super) struct LogSummaryTracker {
 
 /// Returns a hash of an entry's index and content.
 pub(super) fn hash_entry(index: u64, bytes: &[u8]) -> u64 {
-    let content = (u64::from(crc32c::crc32c(bytes)) << 32) ^ bytes.len() as u64;
+    let content = (u64::from(codec::checksum_of_records(bytes)) << 32) ^ bytes.len() as u64;
     // The finalizer of splitmix64: every input bit affects every output bit.
     let mut x = content ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -154,5 +155,11 @@ mod tests {
         assert_ne!(whole, sum(&[(1, b"a"), (2, b"b"), (3, b"d")]));
         assert_ne!(whole, sum(&[(1, b"a"), (2, b"b")]));
         assert_ne!(whole, sum(&[(1, b"a"), (2, b"b"), (4, b"c")]));
+    }
+
+    #[test]
+    fn entries_of_two_terms_have_different_hashes_although_each_ends_with_its_checksum() {
+        let [overwritten, current] = [1u64, 2].map(|term| hash_entry(7, &codec::encode(codec::Kind::LogEntry, &term)));
+        assert_ne!(overwritten, current);
     }
 }
