@@ -33,6 +33,12 @@ const TOMBSTONE_WINDOW: usize = 1024;
 const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 5] =
     [Table::Tasks, Table::Status, Table::Runs, Table::Ended, Table::Payloads];
 
+/// The indexes of calls. They can have many millions of entries, which take a few bytes each on disk, and only scans read them.
+pub(crate) const CALL_INDEXES: [Table; 2] = [Table::Calls, Table::Backlog];
+/// Size of a file of these indexes, and of the level into which their new files are merged. The cost of a compaction depends on the number
+/// of entries, and at the usual sizes each compaction would rewrite a whole backlog.
+const CALL_INDEX_FILE_BYTES: u64 = 1 << 20;
+
 /// Compression for the tables. All RocksDB levels use the same compression, because only then can RocksDB move a file to the next level
 /// without rewriting it. Files that hold tasks qualify for such a move: task ids ascend, so these files do not overlap.
 const TABLE_COMPRESSION: DBCompressionType = DBCompressionType::Lz4;
@@ -174,8 +180,12 @@ impl DbFactory {
             // overlap. Level compaction in RocksDB 11.8 never merges such files, so each snapshot would leave another small file.
             o.set_compaction_style(DBCompactionStyle::Universal);
         }
-        if name == Table::Calls.name() {
-            // Use no Bloom filters. This table is read by scans, and the filters for millions of its tiny entries would fill the cache.
+        if CALL_INDEXES.map(Table::name).contains(&name) {
+            o.set_target_file_size_base(CALL_INDEX_FILE_BYTES);
+            o.set_max_bytes_for_level_base(CALL_INDEX_FILE_BYTES);
+            // A file with changes at both ends of a backlog is then split, instead of moving down whole and overlapping all older files.
+            o.set_max_compaction_bytes(3 * CALL_INDEX_FILE_BYTES);
+            // Use no Bloom filters, because they do not help scans, and would fill the cache.
             o.set_block_based_table_factory(&self.block_options(8 << 10));
         }
         if name == Table::Payloads.name() {

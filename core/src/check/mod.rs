@@ -200,9 +200,16 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
             expect(Key::Label(&task.spec.namespace, label, value, *id), format!("label {label} of task {id}"));
         }
     }
-    for table in
-        [Table::Waiting, Table::Ready, Table::Running, Table::Ended, Table::Groups, Table::Calls, Table::Payloads]
-    {
+    for table in [
+        Table::Waiting,
+        Table::Ready,
+        Table::Running,
+        Table::Ended,
+        Table::Groups,
+        Table::Calls,
+        Table::Backlog,
+        Table::Payloads,
+    ] {
         // In the table `Groups`, check only the entries for blocked runs, because other invariants cover the remaining entries.
         for key in
             state.index(table).iter().filter(|key| table != Table::Groups || keys::Blocked::decode(key).is_some())

@@ -299,9 +299,9 @@ define_keys! {
     CallKey(task: TaskId, key: &'a str) in Jobs = 8 => CallKey;
 
     /// A call, by job, stage and [position](crate::jobs::CallPosition).
-    JobCall(task: TaskId, stage: CallStage, ended: Timestamp, number: u64) in Calls = 1;
+    JobCall(task: TaskId, stage: CallStage, ended: Timestamp, number: u64) in Calls;
     /// A call in a lane of its job's backlog, by due time.
-    Backlog(task: TaskId, lane: u64, due: Timestamp, number: u64) in Calls = 2;
+    Backlog(task: TaskId, lane: u64, due: Timestamp, number: u64) in Backlog;
 
     /// The arguments of a call, if they are too large for the run's record.
     Arguments(run: RunId) in Payloads = 1 => Payload;

@@ -87,8 +87,10 @@ pub enum Table {
     Revisions,
     /// Small records of jobs: lanes, causes of failures, totals per minute, and keys of calls.
     Jobs,
-    /// Indexes of calls: by stage, and in the order of the backlog.
+    /// Calls, by job and stage.
     Calls,
+    /// Calls that wait for admission, by job, lane and due time.
+    Backlog,
     /// Large arguments and results of calls.
     Payloads,
 }

@@ -467,7 +467,7 @@ impl World {
             self.now = self.now.plus_millis(60_000);
             self.apply([self.retain()]);
         }
-        for table in [Table::Status, Table::Runs, Table::Jobs, Table::Calls, Table::Payloads] {
+        for table in [Table::Status, Table::Runs, Table::Jobs, Table::Calls, Table::Backlog, Table::Payloads] {
             assert!(self.tables.dump(table).is_empty(), "retention has left records in {table:?}");
         }
     }

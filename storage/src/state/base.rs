@@ -94,9 +94,10 @@ impl DatabaseSnapshotLayer {
 
     /// Whether a table has `key`. Successive calls must pass ascending keys, and the same `next_stored`, which is empty at first.
     ///
-    /// The index of calls has no Bloom filters, but its short-lived keys lie side by side. So one search answers for many of them.
+    /// In the indexes that each call passes through, short-lived keys lie side by side. So one search answers for many of them.
     fn contains(&self, table: Table, key: &[u8], next_stored: &mut Vec<u8>) -> Result<bool> {
-        if table != Table::Calls || key >= KEY_UPPER_BOUND.as_slice() {
+        let is_queue = matches!(table, Table::Calls | Table::Backlog | Table::Ready | Table::Running);
+        if !is_queue || key >= KEY_UPPER_BOUND.as_slice() {
             return Ok(self.get(table, key, ReadScope::Disk)?.is_some());
         }
         if next_stored.as_slice() < key {

@@ -7,6 +7,7 @@
 //! The buffer itself keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
 
 use crate::record::AppliedState;
+use crate::rocks::CALL_INDEXES;
 use sched_core::tables::{Change, Changes, InlineKey, Pair, Table};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +15,7 @@ use std::ops::Range;
 /// Estimated memory for one key in a B-tree. It is twice the key's size, because the tree's nodes are about half full.
 const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
 /// The buffer counts as full once it holds this many deletions for one table. Deletions are limited because a scan has to step over each
-/// deleted key. The index of calls is exempt: a call leaves it four times, and its frequent scans begin at a stored position.
+/// deleted key. The indexes of calls are exempt: a call leaves them four times, and their frequent scans begin at a stored position.
 const DELETIONS_MAX: usize = 4096;
 /// Number of range deletions at which the buffer counts as full. They are limited because a read has to check every deleted range.
 const RANGE_DELETIONS_MAX: usize = 16;
@@ -145,7 +146,7 @@ impl Buffer {
         if older.is_none() {
             self.bytes += MEMORY_BYTES_PER_KEY.max(key.len());
         }
-        self.deletions[table as usize] += usize::from(value.is_none() && table != Table::Calls);
+        self.deletions[table as usize] += usize::from(value.is_none() && !CALL_INDEXES.contains(&table));
         let value = value.map(|value| {
             self.bytes += value.len();
             if value.len() > COPIED_BYTES_MAX {

@@ -132,3 +132,19 @@ fn compaction_frees_the_space_of_a_few_large_records_if_the_disk_has_room() {
     assert!(group.snapshots.build().unwrap().manifest().total_bytes() < full - 6 * value.len() as u64);
     assert_eq!(group.state.view().get(table, &[0]).unwrap(), Some(value));
 }
+
+#[test]
+fn key_that_is_written_and_deleted_in_one_buffer_also_leaves_the_database() {
+    let tmp = temp_folder();
+    let write = |changes: &dyn Fn(Table) -> Changes| {
+        let (_dir, group) = open(tmp.path()).unwrap();
+        group.state.write(Table::ALL.map(changes).concat(), &AppliedState::default()).unwrap();
+    };
+    let put = |table, key| Change::Put { table, key: vec![key], value: Vec::new() };
+    write(&|table| [2, 3, 5, 7].map(|key| put(table, key)).into());
+    write(&|table| [1, 2, 3, 4, 7, 8].map(|key| [put(table, key), Change::Delete { table, key: vec![key] }]).concat());
+    let (_dir, group) = open(tmp.path()).unwrap();
+    for table in Table::ALL {
+        assert_eq!(group.state.view().scan(table, b"", KEY_UPPER_BOUND, 9).unwrap(), [(vec![5], vec![])], "{table:?}");
+    }
+}

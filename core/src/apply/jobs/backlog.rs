@@ -143,7 +143,7 @@ impl ApplyContext<'_> {
         let (from, to) =
             (Key::Backlog(task, id, lane.front.0, lane.front.1).encode(), keys::Backlog::with(task).with(id).all().1);
         let mut count = 0;
-        for (key, _) in self.staged.scan(Table::Calls, &from, &to, limit)? {
+        for (key, _) in self.staged.scan(Table::Backlog, &from, &to, limit)? {
             let (.., due, number) = keys::Backlog::parts(&key)?;
             lane.front = (due, number);
             if count == places || status.cancels_backlog_up_to(number) {
