@@ -11,11 +11,14 @@ use crate::jobs::{CallStage, JobMinute, Lane};
 use crate::limits::ADMITTED_CALLS_MAX;
 use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{Run, RunState, WaitReason};
-use crate::tables::{Key, Table, View, keys};
+use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{TaskState, TaskStatus};
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+
+/// Number of adjacent calls from which one scan costs less than a lookup for each.
+const SCANNED_CALLS_MIN: usize = 8;
 
 impl ApplyContext<'_> {
     /// Updates all records that depend on a call, after the call was written or deleted.
@@ -142,15 +145,17 @@ impl ApplyContext<'_> {
         let limit = places.max(status.is_cancelling_calls().into()).min(lane.backlog as usize);
         let (from, to) =
             (Key::Backlog(task, id, lane.front.0, lane.front.1).encode(), keys::Backlog::with(task).with(id).all().1);
-        let mut count = 0;
+        let mut numbers = Vec::with_capacity(limit);
         for (key, _) in self.staged.scan(Table::Backlog, &from, &to, limit)? {
             let (.., due, number) = keys::Backlog::parts(&key)?;
             lane.front = (due, number);
-            if count == places || status.cancels_backlog_up_to(number) {
+            if numbers.len() == places || status.cancels_backlog_up_to(number) {
                 break;
             }
-            count += 1;
-            let old = self.listed_run(RunId::new(task, number))?;
+            numbers.push(number);
+        }
+        // The calls can be read in advance, because admitting one changes no other call in the backlog.
+        for old in self.read_calls(task, &numbers)? {
             let mut new = old.clone();
             new.adopt_policy(status);
             new.rate_timer = None;
@@ -158,7 +163,31 @@ impl ApplyContext<'_> {
             self.update_run(&old, &new)?;
         }
         self.put(&Key::Lane(task, id), &lane);
-        Ok(count)
+        Ok(numbers.len())
+    }
+
+    /// Reads calls that an index lists, in the order of `numbers`.
+    fn read_calls(&self, task: TaskId, numbers: &[u64]) -> Result<Vec<Run>, StorageFault> {
+        let mut calls = Vec::with_capacity(numbers.len());
+        for adjacent in numbers.chunk_by(|number, next| number + 1 == *next) {
+            let (first, count) = (adjacent[0], adjacent.len());
+            if count >= SCANNED_CALLS_MIN {
+                let [from, to] =
+                    [first, first + count as u64].map(|number| Key::Run(RunId::new(task, number)).encode());
+                let records = self.staged.scan(Table::Runs, &from, &to, count)?;
+                // If a record is missing, the lookups below name it.
+                if records.len() == count {
+                    for (key, value) in records {
+                        calls.push(decode_record(Table::Runs, &key, &value)?);
+                    }
+                    continue;
+                }
+            }
+            for number in adjacent {
+                calls.push(self.listed_run(RunId::new(task, *number))?);
+            }
+        }
+        Ok(calls)
     }
 
     /// Sends an admitted call back to the backlog if its job was paused or changed since the admission. Returns whether it did so.
