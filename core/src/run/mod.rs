@@ -544,7 +544,7 @@ impl Run {
             return PARENT_CLASS;
         }
         let avoids = self.worker_to_avoid();
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(128);
         let mut add = |tag: u8, names: &[&str]| {
             bytes.push(tag);
             for name in names {

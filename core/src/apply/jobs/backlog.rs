@@ -199,19 +199,24 @@ impl ApplyContext<'_> {
         Ok(true)
     }
 
-    /// Ends a pending call that must not start: it has expired, its job now allows fewer tries, or a sweep is about to cancel it. Returns
-    /// whether the call has ended. The caller must store `status`.
-    pub(crate) fn end_call_if_unwanted(&mut self, status: &mut TaskStatus, run: &Run) -> Result<bool, StorageFault> {
-        let reason = match (run.call_expiry(), &run.reason) {
-            _ if self.cancel_ahead_of_sweep(status, run)? => return Ok(true),
-            (Some(expires), _) if expires <= self.now() => RunReason::Expired(expires),
-            (_, RunReason::Requeued(RequeueReason::TryFailed { done, cause, .. }))
-                if *done >= run.tries_max(status) =>
-            {
-                RunReason::Failed(cause.clone())
+    /// Returns why a pending call must fail instead of starting: it has expired, or its job now allows fewer tries.
+    pub(crate) fn call_fail_reason(&self, status: &TaskStatus, run: &Run) -> Option<RunReason> {
+        match (run.call_expiry(), &run.reason) {
+            (Some(expires), _) if expires <= self.now() => Some(RunReason::Expired(expires)),
+            (_, RunReason::Requeued(RequeueReason::TryFailed { done, cause, .. })) => {
+                (*done >= run.tries_max(status)).then(|| RunReason::Failed(cause.clone()))
             }
-            _ => return Ok(false),
-        };
+            _ => None,
+        }
+    }
+
+    /// Ends a pending call that must fail, or that a sweep is about to cancel. Returns whether the call has ended. The caller must store
+    /// `status`.
+    pub(crate) fn end_call_if_unwanted(&mut self, status: &mut TaskStatus, run: &Run) -> Result<bool, StorageFault> {
+        if self.cancel_ahead_of_sweep(status, run)? {
+            return Ok(true);
+        }
+        let Some(reason) = self.call_fail_reason(status, run) else { return Ok(false) };
         self.fail_run(status, run, reason)?;
         Ok(true)
     }

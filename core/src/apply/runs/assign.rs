@@ -85,15 +85,15 @@ fn assign_one(
         return Ok(None);
     }
     let status = ctx.shared_status(item.run.task)?;
-    if old.call.is_some() {
+    if old.call.is_some() && (status.is_cancelling_calls() || ctx.call_fail_reason(&status, &old).is_some()) {
         let mut changed = (*status).clone();
         if ctx.end_call_if_unwanted(&mut changed, &old)? {
             ctx.update_status(item.run.task, &status, &changed)?;
             return Ok(None);
         }
-        if ctx.return_call_if_outdated(&status, &old)? {
-            return Ok(None);
-        }
+    }
+    if old.call.is_some() && ctx.return_call_if_outdated(&status, &old)? {
+        return Ok(None);
     }
     if item.prefetch && !old.may_be_prefetched(&status) {
         return Ok(None);
