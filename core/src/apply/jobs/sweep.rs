@@ -20,6 +20,8 @@ use crate::time::Timestamp;
 
 /// Number of complete sweeps that a job keeps when another sweep starts.
 const COMPLETE_SWEEPS_KEPT: u64 = 2;
+/// Number of calls in each step of a sweep after the first. It is small, because every other command can have to wait for one step.
+const CALLS_PER_STEP: usize = 128;
 
 /// Starts a sweep, and takes the first step. A sweep of a few calls is therefore complete when the caller gets the reply.
 pub(crate) fn change_calls(
@@ -49,7 +51,7 @@ pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Repl
         Refresh::Lanes(first) => ctx.fill_lanes(task, &status, first)?,
         Refresh::Done => {
             let open = open_sweeps(&mut status).count();
-            ctx.continue_sweep(task, &mut status)?;
+            ctx.continue_sweep(task, &mut status, CALLS_PER_STEP)?;
             // Later calls may have waited behind the cancelled ones.
             if old.is_cancelling_calls() && open_sweeps(&mut status).count() < open {
                 Refresh::Lanes(0)
@@ -119,7 +121,7 @@ impl ApplyContext<'_> {
         let (next, total) = (Some(ALL_POSITIONS.start), job.count(&filter.stages));
         job.sweeps.push(Sweep { number, action, filter, last, next, total, examined: 0, changed: 0, skipped: 0 });
         if !self.is_command_change_limit_reached() {
-            self.continue_sweep(task, status)?;
+            self.continue_sweep(task, status, ITEMS_PER_COMMAND_MAX)?;
         }
         if open_sweeps(status).next().is_some() {
             // Visit the calls on workers first. If they are to be cancelled, they must not run until the sweep reaches their numbers.
@@ -150,17 +152,15 @@ impl ApplyContext<'_> {
         self.emit_effect(LeaderHint::WakeSweeper);
     }
 
-    /// Takes one step of the job's oldest incomplete sweep.
-    fn continue_sweep(&mut self, task: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+    /// Takes one step of the job's oldest incomplete sweep, which examines up to `most` calls.
+    fn continue_sweep(&mut self, task: TaskId, status: &mut TaskStatus, most: usize) -> Result<(), StorageFault> {
         let Some(mut sweep) = open_sweeps(status).next().cloned() else { return Ok(()) };
         let from = sweep.next.unwrap_or(sweep.last);
         // Unfinished calls sort before ended calls. Read the two kinds apart, in order to skip the calls that were created after the
         // request. Otherwise a steady stream of new calls could keep the sweep from reaching the ended calls.
         let first_ended = (Timestamp::from_millis(Timestamp::MIN.as_millis() + 1), 0);
         let end = |at| (at, sweep.last.1 + 1);
-        let scan = |range| {
-            scan_calls(&self.staged, task, &sweep.filter.stages, range, Order::OldestFirst, ITEMS_PER_COMMAND_MAX + 1)
-        };
+        let scan = |range| scan_calls(&self.staged, task, &sweep.filter.stages, range, Order::OldestFirst, most + 1);
         let unfinished = from..end(Timestamp::MIN);
         let mut page = match &sweep.filter.key {
             Some(key) => calls_with_key(&self.staged, task, key)?
@@ -171,9 +171,9 @@ impl ApplyContext<'_> {
             None => scan(unfinished)?,
         };
         page.extend(scan(from.max(first_ended)..end(sweep.last.0))?);
-        sweep.next = page.get(ITEMS_PER_COMMAND_MAX).copied();
+        sweep.next = page.get(most).copied();
         // Go backwards. Otherwise each cancelled call would hand its place in a group to the call that is cancelled next.
-        for (_, number) in page.into_iter().take(ITEMS_PER_COMMAND_MAX).rev() {
+        for (_, number) in page.into_iter().take(most).rev() {
             let run = self.listed_run(RunId::new(task, number))?;
             sweep.examined += 1;
             if sweep.selects(&run) {
