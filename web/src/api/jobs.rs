@@ -91,7 +91,7 @@ fn parse_calls(json: &[u8]) -> Result<Vec<Object<NewCall>>, ParseError> {
         let problem = format!("expected at most {SUBMIT_MANY_ITEMS_MAX} calls");
         return Err(ParseError { field: String::new(), problem, is_malformed: false });
     }
-    let mut calls: Vec<Object<NewCall>> = sched_document::from_json(json)?;
+    let mut calls: Vec<Object<NewCall>> = raw_json::parse(json)?;
     for (Object(call), object) in calls.iter_mut().zip(written) {
         call.raw_args = raw_json::member(object, "args").unwrap_or_default().to_vec();
     }

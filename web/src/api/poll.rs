@@ -189,9 +189,12 @@ struct AttemptToStart {
     /// The queue that the run comes from.
     queue: String,
     /// The task's payload or the call's arguments, if they are valid JSON.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "payload", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Value>")]
-    payload: Option<String>,
+    _payload: Option<()>,
+    /// The JSON bytes of `payload`, exactly as the caller sent them.
+    #[serde(skip)]
+    raw_payload: Option<Bytes>,
     /// The task's payload in base64. Present only if the payload is not valid JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
@@ -237,12 +240,12 @@ async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
     };
     let response = PollAnswer::from_message(input.call_grpc(request).await?);
     let response = response.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
-    Ok(encoded_json_response(response.into_json().into_bytes()))
+    Ok(encoded_json_response(response.into_json()))
 }
 
 impl Poll {
     fn parse(json: &[u8]) -> Result<Self, sched_document::ParseError> {
-        let Object::<Self>(mut poll) = sched_document::from_json(json)?;
+        let Object::<Self>(mut poll) = raw_json::parse(json)?;
         if poll.ended.iter().flatten().any(|Object(ended)| ended.result.is_some()) {
             let written = raw_json::elements(raw_json::member(json, "ended").unwrap_or_default());
             for (Object(ended), object) in poll.ended.iter_mut().flatten().zip(written) {
@@ -341,16 +344,22 @@ fn output_tail(attempt: AttemptName, output: Option<Text>, size: Option<u64>) ->
 }
 
 impl PollAnswer {
-    fn into_json(self) -> String {
+    fn into_json(self) -> Vec<u8> {
+        /// Room for the other fields of an attempt, and for the other lists, so that they do not cause a copy of a large payload.
+        const FIELD_BYTES: usize = 512;
         let Self { start, stop, recall, recorded, send_output } = self;
-        let write = |mut attempt: AttemptToStart| {
-            let payload = attempt.payload.take();
-            raw_json::write_with_member(&attempt, "payload", payload.as_deref())
-        };
-        let start = ["[", &Vec::from_iter(start.into_iter().map(write)).join(","), "]"].concat();
+        let payload_bytes: usize = start.iter().flat_map(|attempt| &attempt.raw_payload).map(Bytes::len).sum();
+        let mut json = Vec::with_capacity(payload_bytes + FIELD_BYTES * (start.len() + 1));
         let others =
             BTreeMap::from([("stop", stop), ("recall", recall), ("recorded", recorded), ("send_output", send_output)]);
-        raw_json::write_with_member(&others, "start", Some(&start))
+        raw_json::write_with_member(&mut json, &others, "start", Some(b"[]"));
+        let end = json.split_off(json.len() - "]}".len());
+        for (index, attempt) in start.iter().enumerate() {
+            json.extend((index > 0).then_some(b','));
+            raw_json::write_with_member(&mut json, attempt, "payload", attempt.raw_payload.as_deref());
+        }
+        json.extend(end);
+        json
     }
 
     fn from_message(reply: pb::PollReply) -> Result<Self, WireError> {
@@ -377,8 +386,7 @@ impl AttemptToStart {
         // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as Base64. That is intended, because
         // embedding such JSON could make the whole response unreadable for the worker.
         let is_json = serde_json::from_slice::<CheckedJson>(&action.payload).is_ok();
-        let payload = str::from_utf8(action.payload.trim_ascii()).ok().filter(|_| is_json).map(str::to_owned);
-        let is_binary = payload.is_none() && !action.payload.is_empty();
+        let is_binary = !is_json && !action.payload.is_empty();
         let timeouts =
             (job.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap).then(|| stop_and_kill_timeouts(job.lease));
         Ok(Self {
@@ -387,7 +395,8 @@ impl AttemptToStart {
             namespace: job.namespace,
             name: job.task_name,
             queue: action.queue,
-            payload,
+            _payload: None,
+            raw_payload: is_json.then(|| action.payload.slice_ref(action.payload.trim_ascii())),
             payload_base64: is_binary.then(|| data_encoding::BASE64.encode(&action.payload)),
             attempt_number: job.attempt_number,
             try_number: job.try_number,
@@ -457,5 +466,6 @@ mod tests {
         ] {
             assert_eq!(serde_json::from_str::<CheckedJson>(payload).is_ok(), is_json, "{payload}");
         }
+        assert!(serde_json::from_slice::<CheckedJson>(b"\"\xff\"").is_err(), "the text is not UTF-8");
     }
 }

@@ -3,21 +3,48 @@
 //!
 //! serde_json's `RawValue` does the same, but `.cargo/deny.toml` forbids the Cargo feature that enables it.
 
+use sched_document::ParseError;
 use serde::Serialize;
-use serde::de::IgnoredAny;
+use serde::de::DeserializeOwned;
 
-/// Returns the raw elements of a JSON array. For a JSON object, it returns keys and values alternately. `json` must be valid.
+/// Like [`sched_document::from_json`], for frequent requests. Tracking the path of a field copies every key, so only a failure pays for it.
+pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
+    serde_json::from_slice(json).or_else(|_| sched_document::from_json(json))
+}
+
+/// Returns the raw elements of a JSON array. For a JSON object, it returns keys and values alternately. Nothing is checked, so the
+/// elements of invalid JSON have no meaning.
 pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = json;
     std::iter::from_fn(move || {
         // Skip the bracket, comma or colon that precedes each element.
         let start = rest.trim_ascii_start().get(1..)?.trim_ascii_start();
-        let mut values = serde_json::Deserializer::from_slice(start).into_iter::<IgnoredAny>();
-        values.next()?.ok()?;
-        let (element, after) = start.split_at_checked(values.byte_offset())?;
+        let (element, after) = start.split_at_checked(value_len(start).filter(|len| *len > 0)?)?;
         rest = after;
         Some(element)
     })
+}
+
+/// Returns the length of the element at the start of `json`, or `None` if nothing follows it.
+fn value_len(json: &[u8]) -> Option<usize> {
+    let (mut at, mut depth) = (0, 0usize);
+    loop {
+        match json.get(at)? {
+            b']' | b'}' | b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' if depth == 0 => return Some(at),
+            b']' | b'}' => depth -= 1,
+            b'[' | b'{' => depth += 1,
+            b'"' => loop {
+                at += 1 + memchr::memchr2(b'"', b'\\', json.get(at + 1..)?)?;
+                if json[at] == b'"' {
+                    break;
+                }
+                // Skip the escaped character.
+                at += 1;
+            },
+            _ => {}
+        }
+        at += 1;
+    }
 }
 
 /// Returns the raw value that a JSON object has for the key `name`. `object` must be valid JSON.
@@ -31,13 +58,15 @@ pub(super) fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     }
 }
 
-/// Serializes a non-empty struct. If `value` is given, inserts it verbatim as the first member, under `name`.
-pub(super) fn write_with_member(fields: &impl Serialize, name: &str, value: Option<&str>) -> String {
+/// Appends a non-empty struct to `json`. If `value` is given, adds it verbatim as the last member, under `name`.
+pub(super) fn write_with_member(json: &mut Vec<u8>, fields: &impl Serialize, name: &str, value: Option<&[u8]>) {
     // All keys are strings, so serializing cannot fail.
-    let object = serde_json::to_string(fields).unwrap_or_default();
-    match value.zip(object.strip_prefix('{')) {
-        Some((value, rest)) => ["{\"", name, "\":", value, ",", rest].concat(),
-        None => object,
+    let _ = serde_json::to_writer(&mut *json, fields);
+    if let Some(value) = value {
+        json.pop();
+        for piece in [b",\"", name.as_bytes(), b"\":", value, b"}"] {
+            json.extend_from_slice(piece);
+        }
     }
 }
 
@@ -62,12 +91,29 @@ mod tests {
             let object = format!(r#" {{ "a" : "x" , "b": {{"x": 0}}, "\u0078" : {value}}} "#);
             assert_eq!(member(object.as_bytes(), "x"), Some(value.as_bytes()));
             assert_eq!(member(object.as_bytes(), "y"), None);
-            let written = write_with_member(&serde_json::json!({"a": 1}), "x", Some(value));
-            assert_eq!(written, format!(r#"{{"x":{value},"a":1}}"#));
+            let (mut written, expected) = (Vec::new(), format!(r#"{{"a":1,"x":{value}}}"#));
+            write_with_member(&mut written, &serde_json::json!({"a": 1}), "x", Some(value.as_bytes()));
+            assert_eq!(written, expected.as_bytes());
             for before in [r#"{"x":null,"a":1}"#, r#"{"a":1}"#] {
-                let expected = format!(r#"{{"a":1,"x":{value}}}"#);
                 assert_eq!(set_member(before.as_bytes(), "x", value.as_bytes()), expected.as_bytes());
             }
         }
+    }
+
+    #[test]
+    fn elements_agree_with_the_parser_on_all_short_lists() {
+        const ALPHABET: &[u8] = br#"[]"\,1 "#;
+        let mut valid = 0;
+        for number in 0..ALPHABET.len().pow(6) {
+            let inside = (0..6).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]);
+            let json = Vec::from_iter([b'['].into_iter().chain(inside).chain([b']']));
+            let found = Vec::from_iter(elements(&json));
+            if let Ok(expected) = serde_json::from_slice::<Vec<serde_json::Value>>(&json) {
+                let parse = |raw| serde_json::from_slice::<serde_json::Value>(raw).unwrap();
+                assert_eq!(Vec::from_iter(found.into_iter().map(parse)), expected, "{}", json.escape_ascii());
+                valid += 1;
+            }
+        }
+        assert!(valid > 1000, "{valid}");
     }
 }
