@@ -13,6 +13,8 @@ use std::time::Instant;
 
 /// Maximum size of a batch. In a larger batch, the first write would have to wait longer, and the load on the disk would be no lower.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Room in a batch for keys and markers, so that they do not cause a copy of a large entry.
+const BATCH_OVERHEAD_BYTES: usize = 1024;
 
 /// A change to the log.
 pub(super) enum Change {
@@ -94,7 +96,8 @@ impl Writer {
 
     fn write(&mut self, work: &PendingBatch) -> Result<()> {
         let started = Instant::now();
-        let mut batch = WriteBatch::default();
+        let entry_bytes: usize = work.writes.iter().map(QueuedWrite::size_bytes).sum();
+        let mut batch = WriteBatch::with_capacity_bytes(entry_bytes + BATCH_OVERHEAD_BYTES);
         for write in &work.writes {
             self.add_change_to_batch(&mut batch, &write.change)?;
         }
