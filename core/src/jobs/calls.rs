@@ -1,6 +1,6 @@
 //! Rules for a single call, and reads of a job's calls from the tables.
 
-use super::{CallFilter, CallPosition, CallStage, NewCall, ReleaseId};
+use super::{CallFilter, CallPosition, CallStage, Lane, NewCall, ReleaseId};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::limits::{CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
@@ -8,7 +8,7 @@ use crate::run::WaitReason::{Backlog, Blocked, Delayed, Ready};
 use crate::run::queue::is_application_queue;
 use crate::run::reason::{Cause, RequeueReason, RunReason};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, Table, View, keys, read_record};
+use crate::tables::{Key, KeyRange, Table, View, keys, read_record};
 use crate::task::TaskStatus;
 use crate::task::validate::{validate_duration, validate_name};
 use crate::time::Timestamp;
@@ -96,6 +96,13 @@ impl NewCall {
             return Ok(());
         };
         Err(Rejection::invalid(field, problem))
+    }
+}
+
+impl Lane {
+    /// Returns the range of the keys in [`Table::Backlog`] that belong to this lane, which has the given job and id.
+    pub fn backlog_range(&self, task: TaskId, id: u64) -> KeyRange {
+        (Key::Backlog(task, id, self.front.0, self.front.1).encode(), keys::Backlog::with(task).with(id).all().1)
     }
 }
 

@@ -143,8 +143,7 @@ impl ApplyContext<'_> {
         let places = if is_open { ADMITTED_CALLS_MAX.saturating_sub(lane.admitted).min(most) as usize } else { 0 };
         // Read one entry even if there is no place, so that the front follows the calls that a sweep cancels.
         let limit = places.max(status.is_cancelling_calls().into()).min(lane.backlog as usize);
-        let (from, to) =
-            (Key::Backlog(task, id, lane.front.0, lane.front.1).encode(), keys::Backlog::with(task).with(id).all().1);
+        let (from, to) = lane.backlog_range(task, id);
         let mut numbers = Vec::with_capacity(limit);
         for (key, _) in self.staged.scan(Table::Backlog, &from, &to, limit)? {
             let (.., due, number) = keys::Backlog::parts(&key)?;

@@ -6,7 +6,7 @@ use sched_core::access::Access;
 use sched_core::history::minute::{MINUTE_MS, start_of_minute};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
-use sched_core::jobs::{CallStage, JobMinute, ReleaseId};
+use sched_core::jobs::{CallStage, JobMinute, Lane, ReleaseId};
 use sched_core::plan::WorkerRequirements;
 use sched_core::tables::{Key, Table, View, keys, read_record};
 use sched_core::task::{PolicySpec, Task, TaskStatus};
@@ -154,8 +154,9 @@ pub(crate) fn oldest_waiting_call(view: &impl View, id: TaskId) -> Result<Option
     for (_, number) in scan_calls(view, id, &CallStage::WAITING, ALL_POSITIONS, Order::OldestFirst, 1)? {
         due.extend(state::read_run(view, RunId::new(id, number))?.map(|run| run.scheduled_at));
     }
-    for (lane, _) in keys::Lane::with(id).scan(view, SEARCHED_LANES_MAX)? {
-        for (front, _) in keys::Backlog::with(id).with(keys::Lane::parts(&lane)?.1).scan(view, 1)? {
+    for (key, lane) in keys::Lane::with(id).records::<Lane>(view, SEARCHED_LANES_MAX)? {
+        let (from, to) = lane.backlog_range(id, keys::Lane::parts(&key)?.1);
+        for (front, _) in view.scan(Table::Backlog, &from, &to, usize::from(lane.backlog > 0))? {
             due.push(keys::Backlog::parts(&front)?.2);
         }
     }
