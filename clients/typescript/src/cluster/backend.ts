@@ -11,7 +11,7 @@ const BATCH_CALLS_MAX = 500;
 const BATCH_BYTES_MAX = 1024 * 1024;
 /** Timeout for the first try of a large request. It is long, because an early retry would only add to the load of a slow cluster. */
 const LARGE_TRY_MS = 8000;
-const LARGE_CHARACTERS_MIN = 16 * 1024;
+const LARGE_BYTES_MIN = 16 * 1024;
 
 export class ClusterBackend implements Backend {
   // This field is private, so that logging an `App` does not reveal the token.
@@ -36,13 +36,11 @@ export class ClusterBackend implements Backend {
   }
 
   async enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]> {
-    const head = encodeOptions(job, options);
-    const documents = calls.map((args) => (args === undefined ? head : `${head.slice(0, -1)},"args":${args}}`));
     const handles: Handle<unknown>[] = [];
     try {
-      for (const batch of splitIntoBatches(documents)) {
-        const request = { method: "POST", path: this.transport.inNamespace("/calls"), body: `[${batch.join()}]` };
-        const tryMs = request.body.length >= LARGE_CHARACTERS_MIN ? LARGE_TRY_MS : undefined;
+      for (const body of encodeBatches(encodeOptions(job, options), calls)) {
+        const request = { method: "POST", path: this.transport.inNamespace("/calls"), body };
+        const tryMs = body.length >= LARGE_BYTES_MIN ? LARGE_TRY_MS : undefined;
         const { runs } = await this.transport.call<EnqueuedCalls>(request, { tryMs });
         handles.push(...runs.map((id) => this.handle(job, id)));
       }
@@ -69,17 +67,30 @@ function encodeOptions(job: AnyJob, { delay, expires, key, ifExists, maxWait, gr
   });
 }
 
-function* splitIntoBatches(documents: string[]): Generator<string[]> {
-  let batch: string[] = [];
+/** Returns the bodies of the requests that carry the calls. `head` is a call without its argument. */
+function* encodeBatches(head: string, calls: (string | undefined)[]): Generator<Buffer> {
+  let batch: string[][] = [];
   let bytes = 0;
-  for (const document of documents) {
-    const size = Buffer.byteLength(document);
+  for (const args of calls) {
+    const pieces = args === undefined ? [head] : [`${head.slice(0, -1)},"args":`, args, "}"];
+    const size = pieces.reduce((sum, piece) => sum + Buffer.byteLength(piece), 0);
     if (batch.length === BATCH_CALLS_MAX || (bytes > 0 && bytes + size > BATCH_BYTES_MAX)) {
-      yield batch;
+      yield encodeList(batch, bytes);
       [batch, bytes] = [[], 0];
     }
-    batch.push(document);
+    batch.push(pieces);
     bytes += size;
   }
-  if (batch.length > 0) yield batch;
+  if (batch.length > 0) yield encodeList(batch, bytes);
+}
+
+/** Writes a JSON list from the pieces of its elements, which have `bytes` in all. Joining texts would copy a large argument repeatedly. */
+function encodeList(elements: string[][], bytes: number): Buffer {
+  const body = Buffer.allocUnsafe(bytes + elements.length + 1);
+  let end = 0;
+  for (const pieces of elements) {
+    for (const piece of [end === 0 ? "[" : ",", ...pieces]) end += body.write(piece, end);
+  }
+  body.write("]", end);
+  return body;
 }

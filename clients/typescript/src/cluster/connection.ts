@@ -35,7 +35,7 @@ export interface Request {
   method: string;
   /** URL path, relative to `/v1`. */
   path: string;
-  body?: string;
+  body?: string | Buffer;
   idempotencyKey?: string;
 }
 
@@ -147,7 +147,7 @@ function toTrustAnchor(certificate: Buffer): string {
   return `-----BEGIN TRUSTED CERTIFICATE-----\n${base64.replace(/.{1,64}/g, "$&\n")}-----END TRUSTED CERTIFICATE-----\n`;
 }
 
-function exchange(outgoing: ClientRequest, body: string | undefined, timeoutMs: number, bytesMax: number): Promise<Answer> {
+function exchange(outgoing: ClientRequest, body: Request["body"], timeoutMs: number, bytesMax: number): Promise<Answer> {
   return new Promise((resolve, reject) => {
     outgoing.once("response", (incoming) => {
       const chunks: Buffer[] = [];
