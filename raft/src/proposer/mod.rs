@@ -10,6 +10,8 @@
 //! for all waiting commands from a few hundred callers. So the number of client commands in flight is limited too, which bounds the work
 //! ahead of a new command. While busy clients use up this limit, commands from clients within their fair share are still proposed at once,
 //! in small separate entries.
+//!
+//! Large commands have a lane of their own, because an application sends its large and its small calls with the same token.
 
 mod fair;
 mod queue;
@@ -36,6 +38,8 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Maximum size of a command. It is half the maximum size of a log record, which leaves room for the rest of the log entry.
 pub(crate) const COMMAND_BYTES_MAX: usize = sched_core::limits::RECORD_BYTES_MAX / 2;
+/// Size from which a client's command counts as large.
+const BULK_BYTES_MIN: usize = 128 * 1024;
 
 fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, error: &ProposeError) {
     for (items, reply) in callers {
@@ -59,11 +63,20 @@ pub(crate) async fn propose(
         ProposalSource::Internal | ProposalSource::Rider => ENTRY_COMMANDS_MAX,
         // The commands are split into parts below. Limit each part to half of `in_flight_items_max`, so that a single client call does not
         // use up all in-flight capacity.
-        ProposalSource::Client(_) => (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX),
+        ProposalSource::Client(_) | ProposalSource::Bulk(_) => {
+            (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX)
+        }
+    };
+    let parts = split_into_parts(items, part_items_max);
+    // All parts take the same lane, so that they keep their order.
+    let is_bulk = parts.iter().flat_map(|(items, _)| items).any(|item| item.len() >= BULK_BYTES_MIN);
+    let lane = match lane {
+        ProposalSource::Client(origin) if is_bulk => ProposalSource::Bulk(origin),
+        lane => lane,
     };
     // Queue all parts before waiting for the first, so that they end up in adjacent entries.
-    let parts = split_into_parts(items, part_items_max).into_iter();
-    let parts: Vec<_> = parts.map(|(items, bytes)| (items.len(), enqueue(core, lane, items, bytes))).collect();
+    let parts: Vec<_> =
+        parts.into_iter().map(|(items, bytes)| (items.len(), enqueue(core, lane, items, bytes))).collect();
     core.queue.notify_proposer(lane).await;
     for (items, queued) in parts {
         match queued {
@@ -147,6 +160,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
         let in_flight = InFlightEntry {
             core: core.clone(),
             client_items: group.client_items,
+            is_bulk: group.is_bulk,
             _permit: permit,
             _tracked: core.tasks.token(),
         };
@@ -159,6 +173,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
 struct InFlightEntry {
     core: Arc<RaftGroup>,
     client_items: usize,
+    is_bulk: bool,
     _permit: OwnedSemaphorePermit,
     /// Makes the shutdown of the replica wait for this entry.
     _tracked: TaskTrackerToken,
@@ -167,6 +182,9 @@ struct InFlightEntry {
 impl Drop for InFlightEntry {
     fn drop(&mut self) {
         self.core.queue.release_in_flight(self.client_items);
+        if self.is_bulk {
+            self.core.queue.release_bulk();
+        }
     }
 }
 

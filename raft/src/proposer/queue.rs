@@ -1,4 +1,4 @@
-//! The proposal queue. It has one lane for the leader's own commands and one lane for client commands.
+//! The proposal queue. It has one lane for the leader's own commands, one for client commands, and one for large client commands.
 
 use super::fair::{FairQueue, Ticket};
 use crate::error::ProposeError;
@@ -29,6 +29,8 @@ pub(crate) enum ProposalSource {
     Rider,
     /// A client.
     Client(CommandOrigin),
+    /// A client with a large command. Only one entry of such commands is in flight, so other commands wait for at most one.
+    Bulk(CommandOrigin),
 }
 
 /// Commands of one caller that go into the same entry.
@@ -50,6 +52,10 @@ struct PerSourceQueue {
 struct SourceQueues {
     internal: PerSourceQueue,
     clients: PerSourceQueue,
+    bulk: PerSourceQueue,
+    is_bulk_in_flight: bool,
+    /// Whether the previous entry came from `bulk`. The other lanes then go first, in case only one entry can be in flight.
+    was_bulk_last: bool,
     /// Number of client commands proposed and not yet applied. Commands taken by [`SourceQueues::take_low_traffic_client_commands`] are not
     /// counted.
     in_flight: usize,
@@ -58,7 +64,7 @@ struct SourceQueues {
     closed: bool,
 }
 
-/// The proposal queue. Its size limits apply separately to the leader's commands and to client commands.
+/// The proposal queue. Its size limits apply separately to each lane.
 pub(crate) struct Queue {
     lanes: Mutex<SourceQueues>,
     wake: Notify,
@@ -80,8 +86,7 @@ impl Queue {
 
     /// Returns the number of queued commands.
     pub(crate) fn queued_items(&self) -> usize {
-        let lanes = self.lanes.lock();
-        lanes.internal.items + lanes.clients.items
+        self.lanes.lock().items()
     }
 
     /// Queues a proposal for the next log entry, without waking the proposer.
@@ -90,17 +95,14 @@ impl Queue {
         if lanes.closed {
             return Err(ProposeError::Stopped);
         }
-        let (queue, origin) = match lane {
-            ProposalSource::Internal | ProposalSource::Rider => (&mut lanes.internal, CommandOrigin::default()),
-            ProposalSource::Client(origin) => (&mut lanes.clients, origin),
-        };
+        let (queue, client) = lanes.lane_mut(lane);
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
         let full = items > self.items_max || bytes > self.bytes_max;
         // Compute how much room the queue would have left after this proposal. If this client already occupies more than that, reject the
         // proposal. This rule always leaves room for another client.
         let room =
             (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
-        let greedy = matches!(lane, ProposalSource::Client(_)) && queue.proposals.queued_cost(origin) > room as u64;
+        let greedy = client.is_some_and(|origin| queue.proposals.queued_cost(origin) > room as u64);
         // An empty queue accepts a proposal of any size. Without this exception, a proposal that is larger than the queue's limit would
         // always be rejected.
         if (full || greedy) && !queue.proposals.is_empty() {
@@ -108,7 +110,7 @@ impl Queue {
         }
         queue.items = items;
         queue.bytes = bytes;
-        Ok(queue.proposals.push(origin, proposal.cost(), proposal))
+        Ok(queue.proposals.push(client.unwrap_or_default(), proposal.cost(), proposal))
     }
 
     /// Wakes the proposer after a [`push`](Self::push), unless the source is `Rider`, whose commands wait for the next log entry.
@@ -120,7 +122,7 @@ impl Queue {
         match lane {
             ProposalSource::Rider => return,
             ProposalSource::Client(_) if self.lanes.lock().in_flight > 0 => tokio::task::yield_now().await,
-            ProposalSource::Client(_) | ProposalSource::Internal => {}
+            ProposalSource::Client(_) | ProposalSource::Bulk(_) | ProposalSource::Internal => {}
         }
         self.flush();
     }
@@ -135,10 +137,7 @@ impl Queue {
     /// Removes a proposal from the queue. Returns true if it was still queued, in which case it will never be proposed.
     pub(super) fn withdraw(&self, lane: ProposalSource, ticket: Ticket) -> bool {
         let mut lanes = self.lanes.lock();
-        let queue = match lane {
-            ProposalSource::Internal | ProposalSource::Rider => &mut lanes.internal,
-            ProposalSource::Client(_) => &mut lanes.clients,
-        };
+        let (queue, _) = lanes.lane_mut(lane);
         let Some(proposal) = queue.proposals.withdraw(ticket) else {
             return false;
         };
@@ -161,19 +160,11 @@ impl Queue {
     /// Takes as many commands as fit into one log entry. Drops commands whose callers have stopped waiting.
     fn take_group(&self) -> ProposalGroup {
         let mut lanes = self.lanes.lock();
-        let mut group = ProposalGroup::default();
-        if lanes.clients_first {
-            lanes.take_client_commands(&mut group, self.in_flight_max);
-        }
-        let share = if lanes.clients.proposals.is_empty() { 0 } else { 1 };
-        let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
-        lanes.internal.move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
-        let had_clients = lanes.take_client_commands(&mut group, self.in_flight_max);
-        // If no client proposal fitted into this log entry, let clients go first in the next entry. Without this rule, a proposal would
-        // wait for ever if it exceeded the space reserved for clients.
-        lanes.clients_first = had_clients && group.client_items == 0;
-        lanes.internal.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
-        if !group.items.is_empty() && lanes.internal.items + lanes.clients.items > 0 {
+        let group = if lanes.was_bulk_last { None } else { lanes.take_bulk_group() };
+        let group = group.or_else(|| lanes.take_ordinary_group(self.in_flight_max)).or_else(|| lanes.take_bulk_group());
+        let Some(group) = group else { return ProposalGroup::default() };
+        lanes.was_bulk_last = group.is_bulk;
+        if lanes.items() > 0 {
             // Wake the proposer again for the commands that did not fit.
             self.wake.notify_one();
         }
@@ -198,10 +189,20 @@ impl Queue {
         }
     }
 
+    /// Lets the next large commands follow those that were just applied.
+    pub(super) fn release_bulk(&self) {
+        let mut lanes = self.lanes.lock();
+        lanes.is_bulk_in_flight = false;
+        if lanes.bulk.items > 0 {
+            self.wake.notify_one();
+        }
+    }
+
     /// Rejects all queued proposals with `error`. Their commands have not reached the log.
     pub(super) fn refuse_all(&self, error: &ProposeError) {
         let mut lanes = self.lanes.lock();
-        let waiting: Vec<Proposal> = lanes.internal.drain().chain(lanes.clients.drain()).collect();
+        let waiting: Vec<Proposal> =
+            lanes.internal.drain().chain(lanes.clients.drain()).chain(lanes.bulk.drain()).collect();
         drop(lanes);
         for proposal in waiting {
             reply_with_error(proposal.reply, proposal.items.len(), error);
@@ -217,6 +218,45 @@ impl Queue {
 }
 
 impl SourceQueues {
+    fn items(&self) -> usize {
+        self.internal.items + self.clients.items + self.bulk.items
+    }
+
+    /// Returns the lane for a source, and the origin if the source is a client.
+    fn lane_mut(&mut self, source: ProposalSource) -> (&mut PerSourceQueue, Option<CommandOrigin>) {
+        match source {
+            ProposalSource::Internal | ProposalSource::Rider => (&mut self.internal, None),
+            ProposalSource::Client(origin) => (&mut self.clients, Some(origin)),
+            ProposalSource::Bulk(origin) => (&mut self.bulk, Some(origin)),
+        }
+    }
+
+    fn take_bulk_group(&mut self) -> Option<ProposalGroup> {
+        if self.is_bulk_in_flight {
+            return None;
+        }
+        let mut group = ProposalGroup { is_bulk: true, ..ProposalGroup::default() };
+        self.bulk.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
+        self.is_bulk_in_flight = !group.items.is_empty();
+        self.is_bulk_in_flight.then_some(group)
+    }
+
+    fn take_ordinary_group(&mut self, in_flight_max: usize) -> Option<ProposalGroup> {
+        let mut group = ProposalGroup::default();
+        if self.clients_first {
+            self.take_client_commands(&mut group, in_flight_max);
+        }
+        let share = if self.clients.proposals.is_empty() { 0 } else { 1 };
+        let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
+        self.internal.move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
+        let had_clients = self.take_client_commands(&mut group, in_flight_max);
+        // If no client proposal fitted into this log entry, let clients go first in the next entry. Without this rule, a proposal would
+        // wait for ever if it exceeded the space reserved for clients.
+        self.clients_first = had_clients && group.client_items == 0;
+        self.internal.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
+        (!group.items.is_empty()).then_some(group)
+    }
+
     /// Adds client commands to `group` until the next command does not fit or the in-flight limit is reached. Returns false if no client
     /// command was queued, or if the in-flight limit was already reached before this call.
     fn take_client_commands(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
@@ -294,6 +334,8 @@ pub(super) struct ProposalGroup {
     bytes: usize,
     /// Number of client commands in `items` that count towards the in-flight limit.
     pub(super) client_items: usize,
+    /// Whether the commands come from [`ProposalSource::Bulk`].
+    pub(super) is_bulk: bool,
     pub(super) callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
 }
 
@@ -572,5 +614,24 @@ mod tests {
         queue.close();
         assert_eq!(waiting.try_recv().unwrap(), vec![Err(ProposeError::Stopped); 2]);
         assert!(matches!(push(&queue, CLIENT, 1, 1), Err(ProposeError::Stopped)));
+    }
+
+    #[test]
+    fn small_command_waits_for_one_large_command_even_of_its_own_client() {
+        use futures::FutureExt;
+        let queue = queue(usize::MAX);
+        let large = [(); 4].map(|()| push(&queue, ProposalSource::Bulk(CommandOrigin(1)), 1, ENTRY_BYTES_MAX).unwrap());
+        let next = || queue.next_group().now_or_never().map(|group| group.bytes);
+        let _first = push(&queue, CLIENT, 1, 10).unwrap();
+        queue.flush();
+        assert_eq!([next(), next(), next()], [Some(ENTRY_BYTES_MAX), Some(10), None]);
+        queue.release_bulk();
+        assert_eq!([next(), next()], [Some(ENTRY_BYTES_MAX), None]);
+        let _second = push(&queue, CLIENT, 1, 20).unwrap();
+        queue.release_bulk();
+        assert_eq!([next(), next(), next()], [Some(20), Some(ENTRY_BYTES_MAX), None], "the lanes take turns");
+        queue.close();
+        let [.., mut last] = large;
+        assert!(matches!(last.try_recv().unwrap()[..], [Err(ProposeError::Stopped)]));
     }
 }
