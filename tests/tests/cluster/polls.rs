@@ -285,13 +285,13 @@ fn job_changes_once_all_workers_that_know_it_agree() {
 }
 
 #[test]
-fn resume_and_retry_get_the_new_options_as_soon_as_the_old_worker_has_left() {
+fn resume_retry_and_run_get_the_new_options_as_soon_as_the_old_worker_has_left() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let mut old = connect_release(node, "first", "periodic").await?;
         put_app(node, "first", &json!([periodic("shop.a", "@daily")])).await?.json()?;
         post_json(node, "/v1/tasks/shop.a/pause", "{}").await?;
-        for (tries, version, verb) in [(7, "second", "resume"), (8, "third", "calls/retry")] {
+        for (tries, version, verb) in [(7, "second", "resume"), (8, "third", "calls/retry"), (9, "fourth", "run")] {
             let (new, mut job) = (connect_release(node, version, "periodic").await?, periodic("shop.a", "@daily"));
             job["policy"] = json!({"tries": tries});
             put_app(node, version, &json!([job])).await?.json()?;
