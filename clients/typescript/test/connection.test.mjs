@@ -96,3 +96,12 @@ test("the calls of a burst share sockets, instead of opening one each", async (t
   await Promise.all(Array.from({ length: 128 }, () => app.request("GET", "/status")));
   assert.ok(new Set(server.calls.map(({ port }) => port)).size < 64);
 });
+
+test("a small call overtakes the large calls that wait for their turn", async (t) => {
+  const server = await startServer(t);
+  const app = connect([server], { deadline: "1m" });
+  const large = Array.from({ length: 64 }, () => app.request("POST", "/calls", ["x".repeat(128 * 1024)]));
+  await Promise.all([...large, app.request("POST", "/calls", [])]);
+  const place = server.calls.findIndex((call) => call["content-length"] === "2");
+  assert.ok(place >= 0 && place < 48, `it came after ${place} large calls`);
+});

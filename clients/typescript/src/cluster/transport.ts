@@ -23,6 +23,9 @@ const KEY_MS = 600_000;
 const AVOID_MS = 30_000;
 /** Maximum number of calls in progress, because each needs a socket. */
 const CALLS_MAX = 128;
+/** Size from which the leader replicates calls one after the other. They wait apart, so that they take no sockets from small calls. */
+const BULK_BYTES_MIN = 128 * 1024;
+const BULK_CALLS_MAX = 8;
 /**
  * After a failed probe, the circuit breaker blocks calls for at most this long. Some hosting platforms freeze the process between requests,
  * so no further probe can run. Without this timeout, calls would stay blocked on those platforms.
@@ -64,6 +67,7 @@ export class Transport {
   readonly #connections = new Map<string, Connection>();
   readonly #avoidedUntil = new Map<string, number>();
   readonly #shortCalls = new Limiter(CALLS_MAX);
+  readonly #bulkCalls = new Limiter(BULK_CALLS_MAX);
   readonly #waitingCalls = new Limiter(CALLS_MAX);
   readonly #answeredAt = new Map<string, number>();
   readonly #budget = new RetryBudget();
@@ -106,7 +110,8 @@ export class Transport {
     if (waitMs !== undefined) return this.#waitingCalls.run(() => this.#repeat(request, options, now() + waitMs + deadlineMs));
     const until = now() + deadlineMs;
     const idempotencyKey = request.method === "GET" ? undefined : `once-${Date.now() + KEY_MS}-${randomUUID().replaceAll("-", "")}`;
-    return this.#shortCalls.run(() => this.#repeat({ ...request, idempotencyKey }, options, until));
+    const limiter = (request.body?.length ?? 0) >= BULK_BYTES_MIN ? this.#bulkCalls : this.#shortCalls;
+    return limiter.run(() => this.#repeat({ ...request, idempotencyKey }, options, until));
   }
 
   async #repeat<T>(request: Request, { waitMs = 0, tryMs = TRY_MS }: CallOptions, until: number): Promise<T> {
