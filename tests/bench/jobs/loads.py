@@ -228,13 +228,17 @@ def deep(lab, start, count=100_000):
 
 
 def large(lab, start, rate=20, seconds=30):
-    """Calls with almost 1 MiB of random text each arrive and run, beside small calls."""
-    cluster = start(lab)
-    term, jobs, lateness = cluster.status()["term"], cluster.worker(16), small_calls(cluster)
+    """Calls with almost 1 MiB of random text each arrive and run, beside small calls. If `jobs_s` is below the rate, it was too much."""
+    system = start(lab)
+
+    def term():
+        return system.status()["term"] if start is systems.Sched else 0
+
+    before, jobs, lateness = term(), system.worker(16), small_calls(system)
     end = lab.meter()
-    lab.other(*cluster.command("feed", rate, seconds, 2**20 - 64))
-    until(lambda: len(jobs) >= rate * seconds, seconds + 60)
-    return {**end(len(jobs)), "p99_ms": quantile(lateness(), 0.99), "elections": cluster.status()["term"] - term}
+    assert lab.other(*system.command("feed", rate, seconds, 2**20 - 64)).wait(seconds + 120) == 0
+    row, late = end(len(jobs)), lateness()
+    return {**row, "p50_ms": quantile(late, 0.5), "p99_ms": quantile(late, 0.99), "elections": term() - before}
 
 
 def small_disks(lab, start, rounds=8):

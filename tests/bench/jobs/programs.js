@@ -49,9 +49,9 @@ const systems = {
   async bullmq() {
     const { Queue, Worker } = require("bullmq");
     const connection = { host: "127.0.0.1", port: +port };
-    const queue = new Queue("t", { connection });
+    const queue = new Queue(BENCH_APP, { connection });
     return {
-      work: (slots) => new Worker("t", async (job) => started(job.data.due ?? job.opts.prevMillis), { connection, concurrency: slots }),
+      work: (slots) => new Worker(BENCH_APP, async (job) => started(job.data.due ?? job.opts.prevMillis), { connection, concurrency: slots }),
       add: (job) => queue.add("t", job),
       addMany: (many) => queue.addBulk(many.map((data) => ({ name: "t", data }))),
       cron: (n, pattern) => queue.upsertJobScheduler(`s${n}`, { pattern, tz: "UTC" }, { data: { pad } }),
@@ -71,7 +71,8 @@ const systems = {
   if (verb == "feed") {
     const begin = now();
     const send = (n) => new Promise((go) => setTimeout(go, begin + (1000 * n) / a - now())).then(() => system.add(job()));
-    await Promise.all(times(a * b, send));
+    // Large calls may overload the system, and the load then counts how many have run.
+    await Promise[bytes ? "allSettled" : "all"](times(a * b, send));
   }
   process.exit(0);
 })();

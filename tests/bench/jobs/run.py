@@ -33,7 +33,7 @@ LOADS = {
     "disk_waiting": ("50,000 waiting calls", "bytes", []),
     "disk_finished": ("50,000 finished calls", "bytes", []),
     "deep": ("100,000 waiting calls of one job", DEEP, []),
-    "large": ("small calls beside 20 a second of 1 MiB", "elections p99_ms jobs_s", []),
+    "large": ("small calls beside 20 a second of 1 MiB", "elections p50_ms p99_ms jobs_s us", ["bullmq"]),
 }
 #: Loads that are others with different numbers.
 VARIANTS = {
