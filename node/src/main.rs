@@ -1,5 +1,5 @@
 //! `schednode`: parses the command line, then starts and stops the node.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 // The print macros are forbidden because they panic if writing fails. A daemon must survive a closed terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -23,6 +23,12 @@ use tokio::runtime::Runtime;
 /// memory.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+/// Settings of jemalloc, which the variable `MALLOC_CONF` overrides. By default, the memory that a compaction or a snapshot has freed stays
+/// with its thread's arena until that thread allocates again.
+#[allow(unsafe_code, reason = "jemalloc reads this symbol as a pointer to a text that ends with a zero byte")]
+#[unsafe(export_name = "malloc_conf")]
+#[used]
+static ALLOCATOR_SETTINGS: &[u8; 53] = b"narenas:2,background_thread:true,dirty_decay_ms:2000\0";
 
 const NAME: &str = "schednode";
 /// Exit code of a node that the cluster has removed or rejected. systemd is configured not to restart the node after this code, because a

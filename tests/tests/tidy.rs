@@ -259,10 +259,12 @@ fn every_crate_forbids_unsafe_code() {
     let wrong =
         roots.filter(|s| !s.text.contains("#![forbid(unsafe_code)]") && !s.text.contains("#![deny(unsafe_code)]"));
     assert_no_violations("#![forbid(unsafe_code)]", wrong.map(|s| s.path.clone()));
-    let holes = sources
-        .iter()
-        .filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs")
-        .flat_map(|s| s.find_words(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]));
+    let holes =
+        sources.iter().filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs").flat_map(|s| match s.path.as_str() {
+            // It exports one constant, the settings of its allocator.
+            "node/src/main.rs" => s.find_words(&["unsafe {", "unsafe fn", "unsafe impl"]),
+            _ => s.find_words(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]),
+        });
     let holes: Vec<String> = holes.filter(|place| !place.starts_with("worker/supervisor/src/")).collect();
     assert_no_violations("unsafe code is in the supervisor or nowhere", holes);
 }
