@@ -46,7 +46,7 @@ impl StorageOptions {
     /// Returns options that divide `bytes` of memory among caches and write buffers. The node uses the full amount only under load.
     pub fn for_memory(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        let log_cache_bytes = (bytes / 8).min(LOG_CACHE_BYTES_MAX);
+        let log_cache_bytes = (bytes / 16).min(LOG_CACHE_BYTES_MAX);
         let log_buffer_bytes = (bytes / 24).min(LOG_BUFFER_BYTES_MAX);
         let state_buffer_bytes = (bytes / 16 * 3).min(STATE_BUFFER_BYTES_MAX);
         let write_back_bytes = (bytes / 24).min(WRITE_BACK_BYTES_MAX);
@@ -56,7 +56,8 @@ impl StorageOptions {
             log_buffer_bytes,
             state_buffer_bytes,
             write_back_bytes,
-            block_cache_bytes: bytes - log_cache_bytes - buffers,
+            // Count the log cache twice, because entries that have left it can still be on their way to a follower or to `apply`.
+            block_cache_bytes: bytes - 2 * log_cache_bytes - buffers,
             snapshots_kept: 1,
             disk_reserve_bytes: 0,
         }

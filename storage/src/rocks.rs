@@ -188,6 +188,13 @@ impl DbFactory {
             // Use no Bloom filters, because they do not help scans, and would fill the cache.
             o.set_block_based_table_factory(&self.block_options(8 << 10));
         }
+        if name == Table::Runs.name() {
+            // Use filters of half the size, because they stay in memory for each call of a backlog. They still skip nine files in ten.
+            let mut t = self.block_options(8 << 10);
+            t.set_bloom_filter(5.0, false);
+            t.set_optimize_filters_for_memory(true);
+            o.set_block_based_table_factory(&t);
+        }
         if name == Table::Payloads.name() {
             // Bypass the cache, because a payload is usually read once, and a few large ones would evict everything else. The indexes of
             // this table then stay with its open files, whose number is limited.

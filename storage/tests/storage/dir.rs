@@ -127,7 +127,7 @@ fn cache_and_buffer_sizes_add_up_to_memory_budget() {
     for mib in [32, 160, 1 << 10, 1 << 20] {
         let options = StorageOptions::for_memory(mib << 20);
         let buffers = 3 * options.log_buffer_bytes + 2 * options.state_buffer_bytes + 3 * options.write_back_bytes;
-        let all = options.log_cache_bytes + options.block_cache_bytes + buffers;
+        let all = 2 * options.log_cache_bytes + options.block_cache_bytes + buffers;
         assert_eq!(all as u64, mib << 20);
         assert!(options.state_buffer_bytes >= 4 << 20 && options.block_cache_bytes >= 4 << 20, "{options:?}");
         // What is in them must be applied again after a crash.
