@@ -25,6 +25,8 @@ pub const CALL_VALUE_BYTES_MAX: usize = 1024 * 1024;
 pub const INLINE_ARGUMENT_BYTES_MAX: usize = 1024;
 /// Number of bytes from the beginning of a call's arguments that lists show.
 pub const ARGUMENT_PREVIEW_BYTES: usize = 256;
+/// Maximum size of the names and values of a call's headers. They are part of the run's record, which is written at each change.
+pub const CALL_HEADER_BYTES_MAX: usize = 4096;
 /// Size that a call counts against its namespace's quota in addition to its arguments: roughly its record and index entries.
 pub const CALL_OVERHEAD_BYTES: u64 = 200;
 /// Number of calls that a lane of a job's backlog admits ahead of the workers. It is as many as the leader records reports in one round.

@@ -3,7 +3,7 @@
 use super::{CallFilter, CallPosition, CallStage, Lane, NewCall, ReleaseId};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
-use crate::limits::{CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
+use crate::limits::{CALL_HEADER_BYTES_MAX, CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
 use crate::run::WaitReason::{Backlog, Blocked, Delayed, Ready};
 use crate::run::queue::is_application_queue;
 use crate::run::reason::{Cause, RequeueReason, RunReason};
@@ -80,6 +80,8 @@ impl NewCall {
         validate_duration("max_wait", self.wait_ms_max.unwrap_or(0))?;
         let (field, problem) = if bytes > CALL_VALUE_BYTES_MAX {
             ("args", format!("has {bytes} bytes, at most {CALL_VALUE_BYTES_MAX}; pass the address of large data"))
+        } else if options.header_bytes() > CALL_HEADER_BYTES_MAX {
+            ("headers", format!("have {} bytes, at most {CALL_HEADER_BYTES_MAX}", options.header_bytes()))
         } else if options.queue.as_ref().is_some_and(|queue| !is_application_queue(queue)) {
             ("queue", "is reserved for the cluster; expected a queue of the application".to_owned())
         } else if options.priority.is_some_and(|priority| priority.unsigned_abs() > 100) {
@@ -173,7 +175,9 @@ impl Run {
     /// Returns the number of bytes that this run counts against its namespace's quota for calls.
     pub(crate) fn backlog_bytes(&self) -> u64 {
         match self.call.as_ref().zip(self.call_stage()) {
-            Some((call, stage)) if !CallStage::HISTORY.contains(&stage) => CALL_OVERHEAD_BYTES + call.argument_bytes,
+            Some((call, stage)) if !CallStage::HISTORY.contains(&stage) => {
+                CALL_OVERHEAD_BYTES + call.argument_bytes + call.options.header_bytes() as u64
+            }
             _ => 0,
         }
     }

@@ -137,6 +137,15 @@ pub struct CallOptions {
     pub key: Option<String>,
     /// Whether the call replaces a waiting call with the same key. If not, the waiting call is kept and this call is merged into it.
     pub replaces: bool,
+    /// Values that the worker gets beside the arguments, such as a tenant. The header `traceparent` also sets the run's trace.
+    pub headers: BTreeMap<String, String>,
+}
+
+impl CallOptions {
+    /// Returns the size of the headers' names and values.
+    pub(crate) fn header_bytes(&self) -> usize {
+        self.headers.iter().map(|(name, value)| name.len() + value.len()).sum()
+    }
 }
 
 /// A call as it is requested.

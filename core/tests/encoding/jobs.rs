@@ -46,6 +46,7 @@ pub(super) fn call() -> CallDetails {
             group_key: Some("g".into()),
             key: Some("k".into()),
             replaces: true,
+            headers: [("h".into(), "v".into())].into(),
         },
         arguments: b"[7]".into(),
         argument_bytes: 300,

@@ -111,6 +111,7 @@ impl World {
                 group_key: rng.one_in(5).then(|| format!("c{}", rng.below(2))),
                 key,
                 replaces,
+                headers: replaces.then(|| ("tenant".into(), "a".into())).into_iter().collect(),
             },
         }
     }

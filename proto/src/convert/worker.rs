@@ -181,6 +181,7 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         traceparent: traceparent(job.trace),
         worker: job.worker.clone().unwrap_or_default(),
         may_overlap: false,
+        headers: Default::default(),
     }
 }
 

@@ -13,6 +13,7 @@ use sched_proto::v1::{self, CallChange};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
 
 pub(super) fn routes() -> Vec<Route> {
     let sweep = |path, change: CallChange, summary| {
@@ -66,6 +67,8 @@ struct NewCall {
     tries: Option<u32>,
     /// An idempotency key for this call alone
     request_id: Option<String>,
+    /// Values that the worker gets beside the arguments, such as a tenant; at most 4 KiB
+    headers: Option<BTreeMap<String, String>>,
 }
 
 #[derive(PartialEq, Deserialize, JsonSchema)]
@@ -123,6 +126,7 @@ impl NewCall {
             queue: self.queue,
             tries: self.tries,
             request_id: self.request_id,
+            headers: self.headers.unwrap_or_default(),
         })
     }
 }

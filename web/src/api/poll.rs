@@ -231,6 +231,9 @@ struct AttemptToStart {
     /// The run's trace context, in the format of the W3C traceparent header.
     #[serde(skip_serializing_if = "Option::is_none")]
     traceparent: Option<String>,
+    /// The headers of a call.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    headers: BTreeMap<String, String>,
 }
 
 async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
@@ -377,7 +380,8 @@ impl PollAnswer {
 }
 
 impl AttemptToStart {
-    fn from_message(run: pb::Run) -> Result<Self, WireError> {
+    fn from_message(mut run: pb::Run) -> Result<Self, WireError> {
+        let headers = run.headers.drain().collect();
         let (time_limit_ms, may_overlap) = (run.time_limit_ms, run.may_overlap);
         let job = job_from_wire(run)?;
         let Action::Worker(action) = job.action else {
@@ -410,6 +414,7 @@ impl AttemptToStart {
             follows: job.follows.map(|run| run.to_string()),
             last_result: decode_result(&job.last_result),
             traceparent: job.trace.map(|trace| trace.to_string()),
+            headers,
         })
     }
 }

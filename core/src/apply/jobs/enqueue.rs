@@ -118,7 +118,7 @@ impl ApplyContext<'_> {
             // A replaced call that is due keeps its place in the backlog, so that frequent replacements cannot postpone it for ever.
             scheduled_at: until.unwrap_or(new.scheduled_at.min(now)),
             by: self.by.clone(),
-            trace: self.trace,
+            trace: call.options.headers.get("traceparent").and_then(|text| text.parse().ok()).or(self.trace),
             // The replaced call may have been cancelled and retried, which must not exempt the new call from its expiry.
             tries_before: None,
             // The call gets these three from its job when it is admitted.

@@ -35,6 +35,8 @@ use std::collections::BTreeSet;
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// By default, replacements can postpone a call by this many times its delay.
 const DELAYS_PER_WAIT_MAX: u64 = 10;
+/// Headers that describe the request which made a call, and not the call.
+const TRACE_HEADERS: [&str; 4] = ["traceparent", "tracestate", "baggage", "sentry-trace"];
 
 pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<EnqueueReply, ApiError> {
     let count = request.calls.len();
@@ -97,7 +99,10 @@ fn prepare(
             }
             if let Some(key) = call.request_id.clone() {
                 context.key = Some(RequestKey::Caller { namespace: namespace.clone(), key });
-                context.content = content_hash(&call.encode_to_vec());
+                // A caller that repeats a call has a new trace, and may compute its times anew.
+                let mut content = v1::NewCall { start: None, expiry: None, ..(*call).clone() };
+                content.headers.retain(|name, _| !TRACE_HEADERS.contains(&name.as_str()));
+                context.content = content_hash(&content.encode_to_vec());
             }
         }
         let namespace = namespace.clone();
@@ -134,6 +139,7 @@ fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
             group_key: wire.group_key.clone(),
             key: wire.key.clone(),
             replaces: wire.replace,
+            headers: wire.headers.clone(),
         },
     };
     call.validate().map(|()| call)

@@ -133,6 +133,7 @@ impl AssignedAttempt {
             secrets,
             try_number: run.tries,
             traceparent: traceparent(trace),
+            headers: run.call.into_iter().flat_map(|call| call.options.headers).collect(),
         }))
     }
 
