@@ -212,6 +212,7 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
         Verdict::Failure { reason }
         | Verdict::GiveUp { reason }
         | Verdict::Unfit { reason }
+        | Verdict::Retry { reason, .. }
         | Verdict::Abandoned { reason, .. }
         | Verdict::Lost { reason }
         | Verdict::Unknown { reason } => Some(reason),

@@ -188,6 +188,7 @@ impl RunResult {
         if let Verdict::Failure { reason }
         | Verdict::GiveUp { reason }
         | Verdict::Unfit { reason }
+        | Verdict::Retry { reason, .. }
         | Verdict::Snooze { reason, .. }
         | Verdict::Abandoned { reason, .. }
         | Verdict::Lost { reason }
@@ -253,6 +254,14 @@ pub enum Verdict {
     /// The arguments of a call do not fit the function in this worker's release. Another release may accept them.
     #[strum(serialize = "failure")]
     Unfit {
+        /// Explanation for operators.
+        reason: String,
+    },
+    /// Failed; if the run has tries left, the next one starts after this delay instead of the policy's.
+    #[strum(serialize = "failure")]
+    Retry {
+        /// Delay, in milliseconds.
+        delay_ms: u64,
         /// Explanation for operators.
         reason: String,
     },

@@ -472,6 +472,7 @@ impl ScriptRunner {
                 Verdict::Abandoned { reason: "killed: the worker lost contact with the leader".into(), stopping: false }
             }
             "unfit" => Verdict::Unfit { reason: "unknown argument".into() },
+            "retry" => Verdict::Retry { delay_ms: 7, reason: "busy".into() },
             "give-up" => Verdict::GiveUp { reason: "no such order".into() },
             "vanished" => Verdict::Unknown { reason: "it is not there".into() },
             "unknown" => Verdict::Lost { reason: "its worker was restarted while it ran".into() },

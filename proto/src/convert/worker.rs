@@ -248,6 +248,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
     let (verdict, said, delay_ms) = match &result.verdict {
         Verdict::Success => (pb::Verdict::Success, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
+        Verdict::Retry { delay_ms, reason } => (pb::Verdict::Failure, reason.as_str(), *delay_ms),
         Verdict::GiveUp { reason } => (pb::Verdict::GiveUp, reason.as_str(), 0),
         Verdict::Unfit { reason } => (pb::Verdict::Unfit, reason.as_str(), 0),
         Verdict::Snooze { delay_ms, reason } => (pb::Verdict::Snooze, reason.as_str(), *delay_ms),
@@ -278,6 +279,9 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
     let verdict = match decode_enum::<pb::Verdict>("result.verdict", result.verdict)? {
         pb::Verdict::Unspecified => return Err(WireError::Missing("result.verdict")),
         pb::Verdict::Success => Verdict::Success,
+        pb::Verdict::Failure if result.delay_ms > 0 => {
+            Verdict::Retry { delay_ms: result.delay_ms, reason: result.reason }
+        }
         pb::Verdict::Failure => Verdict::Failure { reason: result.reason },
         pb::Verdict::GiveUp => Verdict::GiveUp { reason: result.reason },
         pb::Verdict::Unfit => Verdict::Unfit { reason: result.reason },

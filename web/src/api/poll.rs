@@ -100,7 +100,7 @@ struct EndedAttempt {
     raw_result: Vec<u8>,
     /// Whether the run may be retried if the outcome is `failed`; true by default.
     retry: Option<bool>,
-    /// Time until the run starts again; only for the outcome `snoozed`.
+    /// Time until the run starts again; required with the outcome `snoozed`. With `failed`, it replaces the task's retry delay.
     delay: Option<Duration>,
     /// Start time in milliseconds since 1970; defaults to the end time.
     started_at_ms: Option<i64>,
@@ -294,8 +294,9 @@ impl Poll {
             }
         }
         for (index, Object(ended)) in self.ended.into_iter().flatten().enumerate() {
-            if ended.delay.is_some() != (ended.outcome == Outcome::Snoozed) {
-                let problem = "expected a duration such as \"30s\" with the outcome snoozed, and none with others";
+            if ended.outcome != Outcome::Failed && ended.delay.is_some() != (ended.outcome == Outcome::Snoozed) {
+                let problem =
+                    "expected a duration such as \"30s\" with the outcome snoozed; only failed may have one too";
                 return Err(Rejection::invalid(format!("ended[{index}].delay"), problem));
             }
             if str::from_utf8(&ended.raw_result).is_err() {
@@ -326,7 +327,8 @@ impl EndedAttempt {
         let result = pb::Result {
             verdict: verdict.into(),
             reason,
-            delay_ms: self.delay.map_or(0, |delay| delay.ms),
+            // The value 0 means that a failure has no delay of its own.
+            delay_ms: self.delay.map_or(0, |delay| delay.ms.max(1)),
             started_at_ms: self.started_at_ms.unwrap_or(ended_at_ms),
             ended_at_ms,
             result: self.raw_result.into(),

@@ -246,7 +246,8 @@ impl EndingAttempt<'_, '_> {
                 self.store_large_result(&result.result);
                 self.end_run(RunState::Finished, RunReason::None)
             }
-            (Verdict::Failure { reason }, _) => self.fail_try(reported(reason)),
+            (Verdict::Failure { reason }, _) => self.fail_try(reported(reason), None),
+            (Verdict::Retry { delay_ms, reason }, _) => self.fail_try(reported(reason), Some(*delay_ms)),
             (Verdict::Unfit { reason }, _) => self.pass_to_other_release(session, truncate_reason(reason).to_owned()),
             (Verdict::GiveUp { reason }, _) => {
                 self.end(AttemptEnd::Failure);
@@ -292,7 +293,7 @@ impl EndingAttempt<'_, '_> {
                 return self.requeue(1, RequeueReason::Unfit(message));
             }
         }
-        self.fail_try(Cause::Reported(message))
+        self.fail_try(Cause::Reported(message), None)
     }
 
     fn is_at_most_once(&self) -> bool {
@@ -339,14 +340,15 @@ impl EndingAttempt<'_, '_> {
         }
     }
 
-    fn fail_try(mut self, cause: Cause) -> Result<(), StorageFault> {
+    fn fail_try(mut self, cause: Cause, delay_ms: Option<u64>) -> Result<(), StorageFault> {
         self.end(AttemptEnd::Failure);
         let (policy, max) = (self.status.policy.tries, self.old.tries_max(self.status));
         let done = self.new.tries.saturating_sub(self.new.tries_before.unwrap_or(0));
         if done >= max || self.is_at_most_once() {
             return self.fail_run(RunReason::Failed(cause));
         }
-        let delay_ms = policy.delay_after(self.old.id, done);
+        let delay_ms =
+            delay_ms.map_or_else(|| policy.delay_after(self.old.id, done), |ms| ms.min(limits::DURATION_MS_MAX));
         self.requeue(delay_ms, RequeueReason::TryFailed { done, max, cause })
     }
 
@@ -371,7 +373,7 @@ impl EndingAttempt<'_, '_> {
     fn abandon(mut self, cause: Cause, is_shutdown: bool) -> Result<(), StorageFault> {
         if self.is_at_most_once() && !self.can_reattach() {
             // Fail the run, because its at-most-once action has started and must not start again.
-            return self.fail_try(cause);
+            return self.fail_try(cause, None);
         }
         if !is_shutdown {
             return self.lose_worker(cause);

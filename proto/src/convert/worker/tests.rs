@@ -69,6 +69,7 @@ fn results_round_trip_and_long_output_keeps_its_end() {
         Verdict::Abandoned { reason: "stopping".into(), stopping: true },
         Verdict::Lost { reason: "gone".into() },
         Verdict::Unknown { reason: "gone".into() },
+        Verdict::Retry { delay_ms: 7, reason: "busy".into() },
         Verdict::GiveUp { reason: "no such order".into() },
     ];
     for verdict in verdicts {
