@@ -69,6 +69,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) queue_changes: Vec<(Vec<u8>, usize, i64)>,
     /// Changes of calls that the counters of their jobs and lanes do not show yet.
     pub(crate) call_changes: Vec<CallChange>,
+    /// Runs of jobs that have just failed, for [`crate::jobs::FAILURE_JOB`].
+    pub(crate) failed_job_runs: Vec<Run>,
     last_status: LastRead<TaskStatus>,
     pub(crate) last_session: LastRead<Session>,
 }
@@ -91,6 +93,7 @@ pub(crate) struct Savepoint {
     next_position: u32,
     queue_changes: usize,
     call_changes: usize,
+    failed_job_runs: usize,
 }
 
 impl<'a> ApplyContext<'a> {
@@ -123,6 +126,7 @@ impl<'a> ApplyContext<'a> {
             lines: PendingAuditLines::default(),
             queue_changes: Vec::new(),
             call_changes: Vec::new(),
+            failed_job_runs: Vec::new(),
             last_status: LastRead::default(),
             last_session: LastRead::default(),
         };
@@ -170,6 +174,7 @@ impl<'a> ApplyContext<'a> {
             next_position: self.next_position,
             queue_changes: self.queue_changes.len(),
             call_changes: self.call_changes.len(),
+            failed_job_runs: self.failed_job_runs.len(),
         }
     }
 
@@ -180,6 +185,7 @@ impl<'a> ApplyContext<'a> {
         self.next_position = mark.next_position;
         self.queue_changes.truncate(mark.queue_changes);
         self.call_changes.truncate(mark.call_changes);
+        self.failed_job_runs.truncate(mark.failed_job_runs);
         self.effects.clear();
     }
 

@@ -24,6 +24,9 @@ pub const APP_LABEL: &str = "app";
 pub const NAMESPACE_LABEL: &str = "app-namespace";
 /// Label of a worker with the version of its application.
 pub const VERSION_LABEL: &str = "app-version";
+/// If an application has a job with this name, that job gets a call for each run of its other jobs that fails for good or is LOST. The
+/// arguments are `{"run": ID}`, and queue, headers and trace are those of the failed run.
+pub const FAILURE_JOB: &str = "on_failure";
 
 /// Identifies one version of one application in one namespace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

@@ -47,6 +47,9 @@ impl ApplyContext<'_> {
 
     /// Updates the counters for the collected changes of calls, and fills the places that have become free in their lanes.
     pub(crate) fn settle_calls(&mut self) -> Result<(), StorageFault> {
+        for failed in std::mem::take(&mut self.failed_job_runs) {
+            self.call_failure_job(failed)?;
+        }
         // There are at most two rounds. The second round only counts the calls that the first round has admitted.
         while !self.call_changes.is_empty() {
             let mut changes = std::mem::take(&mut self.call_changes);

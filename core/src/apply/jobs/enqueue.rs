@@ -85,7 +85,12 @@ fn is_unfinished(run: &Run) -> bool {
 
 impl ApplyContext<'_> {
     /// Creates a call, or merges it into a waiting call with the same key. The caller must store `status`.
-    fn add_call(&mut self, task: TaskId, status: &mut TaskStatus, call: &NewCall) -> Result<RunId, StorageFault> {
+    pub(super) fn add_call(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        call: &NewCall,
+    ) -> Result<RunId, StorageFault> {
         let old = self.find_call_to_merge_into(task, status, call)?;
         let now = self.now();
         let mut new = match &old {

@@ -7,10 +7,11 @@ use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::jobs::calls::FailureCause;
+use crate::jobs::{CallOptions, FAILURE_JOB, NewCall};
 use crate::limits::FAILURE_CAUSES_MAX;
 use crate::run::{Run, RunState};
 use crate::tables::{Key, keys};
-use crate::task::{TaskState, TaskStatus};
+use crate::task::{Task, TaskState, TaskStatus};
 
 impl ApplyContext<'_> {
     /// Sets the cause of a call that has failed or is LOST.
@@ -58,6 +59,37 @@ impl ApplyContext<'_> {
         let incident = Incident::CallsFailed { run: RunSummary::new(run, self.now()), cause, count };
         let report = Report::for_run(&self.staged, run, incident)?;
         self.open_problem(ProblemId::for_cause(&run.namespace, run.id.task, cause), |_| report)
+    }
+
+    /// Remembers a run of a job that has just failed or become LOST. [`Self::call_failure_job`] follows after the command, when no handler
+    /// holds a changed status any more.
+    pub(crate) fn note_failure_of_job(&mut self, old: Option<&Run>, new: Option<&Run>) {
+        let has_failed = |run: &Run| matches!(run.state, RunState::Failed | RunState::Lost { .. });
+        let new = new.filter(|run| has_failed(run) && !old.is_some_and(has_failed) && run.child.is_none());
+        self.failed_job_runs.extend(new.filter(|run| run.call.is_some() || run.releases.is_some()).cloned());
+    }
+
+    /// Calls the [`FAILURE_JOB`] of the run's application, if a worker has published it. The quota cannot refuse this call.
+    pub(super) fn call_failure_job(&mut self, failed: Run) -> Result<(), StorageFault> {
+        let Some(Task { spec, .. }) = self.get(&Key::Task(failed.id.task))? else { return Ok(()) };
+        let Some((app, _)) = spec.name.as_ref().and_then(|name| name.split_once('.')) else { return Ok(()) };
+        let job = format!("{app}.{FAILURE_JOB}");
+        let Some(task) = self.get(&Key::Name(&spec.namespace, &job))?.filter(|task| *task != failed.id.task) else {
+            return Ok(());
+        };
+        let is_published = |status: &TaskStatus| status.job.as_ref().is_some_and(|job| !job.releases.is_empty());
+        let Some(old) = self.find_status(task)?.filter(is_published) else { return Ok(()) };
+        let CallOptions { queue, headers, .. } = failed.call.map(|call| call.options).unwrap_or_default();
+        let call = NewCall {
+            arguments: format!(r#"{{"run":"{}"}}"#, failed.id).into(),
+            options: CallOptions { queue: queue.or(spec.action.queue), headers, ..CallOptions::default() },
+            ..NewCall::default()
+        };
+        // The next command sets these two again.
+        (self.by, self.trace) = (failed.by, failed.trace);
+        let mut status = old.clone();
+        self.add_call(task, &mut status, &call)?;
+        self.update_status(task, &old, &status)
     }
 
     /// Marks a failed call as needing no attention. It stays FAILED, and can still be retried.

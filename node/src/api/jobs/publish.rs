@@ -19,7 +19,7 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::hash::stable_hash;
 use sched_core::ids::TaskRef;
-use sched_core::jobs::{APP_LABEL, CallStage, JobStatus, Release, ReleaseId};
+use sched_core::jobs::{APP_LABEL, CallStage, FAILURE_JOB, JobStatus, Release, ReleaseId};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{Key, StagedView, Table, View, decode_record, read_record};
 use sched_core::task::{self, Policy, PolicySpec, TaskSpec, validate};
@@ -257,7 +257,10 @@ impl Plan {
     /// its jobs, so only a release that serves the job's queue can tell that the job has left the code.
     fn retire_if_forgotten(&mut self, name: String, old: StoredJob) {
         let remove = Vec::from_iter(old.job.releases.iter().map(|release| release.id));
-        let serves = |session: &Session| serves_queue(&session.queues, old.task.spec.action.queue.as_deref());
+        // The calls of the job for failures go to the queues of other jobs, so its own queue may have no worker.
+        let is_for_failures = name.split_once('.').is_some_and(|(_, job)| job == FAILURE_JOB);
+        let serves =
+            |session: &Session| is_for_failures || serves_queue(&session.queues, old.task.spec.action.queue.as_deref());
         let is_known = remove.iter().any(|release| self.workers.contains_key(release));
         if is_known || old.job.count(&CallStage::WAITING) > 0 {
             self.reply.unknown.push(name.clone());
