@@ -40,7 +40,7 @@ pub use trust::ClusterKeyRecord;
 use crate::calendar::CalendarSource;
 use crate::call::Call;
 use crate::error::{Rejection, StorageFault};
-use crate::ids::TaskId;
+use crate::ids::{RequestKey, TaskId};
 use crate::run::queue::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 use crate::tables::{Key, SchedulerMetadata, View, read_record};
 use crate::task::Task;
@@ -65,9 +65,12 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Returns the id under which this principal's request keys are stored. This is the token id, or 0 for the cluster key and the leader.
-    pub fn request_key_owner_id(self) -> u64 {
+    /// Returns the id under which a request key of this principal is stored. This is the token id, or 0 for the cluster key and the leader.
+    ///
+    /// Keys that begin with `outbox:` belong to their namespace, because any worker may repeat a row of an outbox, with any token.
+    pub fn request_key_owner_id(self, request: &RequestKey) -> u64 {
         match self {
+            _ if matches!(request, RequestKey::Caller { key, .. } if key.starts_with("outbox:")) => 0,
             Principal::Token(id) => id,
             Principal::Leader | Principal::Key { .. } => 0,
         }

@@ -1,6 +1,8 @@
 //! Exactly-once requests: a repeated request gets the stored reply.
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::access::Principal;
+use crate::call::Call;
 use crate::command::{CommandWithOrigin, Reply, StoredReply};
 use crate::config::Config;
 use crate::error::Rejection;
@@ -37,7 +39,11 @@ pub(crate) fn apply_once<'a>(
     }
     let (call, content) = (item.command.call(), item.content);
     // Request keys are scoped to the caller, so the same key from a different caller counts as a different request.
-    let owner = item.principal.request_key_owner_id();
+    let owner = item.principal.request_key_owner_id(request);
+    if let (0, Principal::Token(_), RequestKey::Caller { namespace, .. }) = (owner, item.principal, request) {
+        // A shared key needs the right to enqueue in its namespace. Otherwise a stranger could take it, or read its reply.
+        ctx.caller.check_call(Call::Enqueue, Some(namespace))?;
+    }
     let stored = Key::request(request, owner);
     if let Some(known) = ctx.get::<StoredReply>(&stored)? {
         return Ok(known.into_matching_reply(call, content)?);

@@ -34,6 +34,9 @@ pub struct ListRuns {
     /// Only the per-worker child runs of this run: 42:3
     #[arg(long, value_name = "RUN")]
     parent: Option<String>,
+    /// Only the call that was enqueued with this request id, within the last 24 hours
+    #[arg(skip)]
+    request_id: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
     calls: CallFilter,
@@ -96,6 +99,7 @@ impl ListRuns {
             labels: Label::to_map(&self.label),
             queue: self.queue.clone(),
             calls: self.calls.to_message(),
+            request_id: self.request_id.clone(),
             ..Default::default()
         })
     }

@@ -35,6 +35,12 @@ impl RequestContext {
     /// Fails if the message has no valid request key.
     pub(crate) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
+        // Some calls read the stored reply before `apply` has checked that the caller may use a shared key.
+        if let (0, Principal::Token(_), RequestKey::Caller { namespace, .. }) =
+            (caller.principal.request_key_owner_id(&key), caller.principal, &key)
+        {
+            caller.access.check_call(Call::Enqueue, Some(namespace))?;
+        }
         Ok(Self {
             key: Some(key),
             // Equal requests get the same hash, because their map fields are encoded in sorted order.
@@ -57,8 +63,8 @@ impl RequestContext {
 
     /// Returns the stored reply to an earlier call with the same request key.
     pub(crate) fn stored_reply(&self, view: &impl View) -> Option<StoredReply> {
-        let key = Key::request(self.key.as_ref()?, self.principal.request_key_owner_id());
-        read_record(view, &key).or_stop()
+        let key = self.key.as_ref()?;
+        read_record(view, &Key::request(key, self.principal.request_key_owner_id(key))).or_stop()
     }
 
     /// Returns the reply to an earlier call with the same request key.

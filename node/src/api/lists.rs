@@ -3,6 +3,8 @@
 use super::reads::{find_run, optional_task, progress, resolve_task};
 use super::tasks::task_filter::Filter;
 use super::{CallerApi, redact};
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::idempotency::RequestContext;
 use crate::clock::Clock;
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, decode_run_id};
@@ -10,7 +12,8 @@ use crate::status;
 use crate::status::ApiError;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::ids::{RunId, TaskId};
+use sched_core::command::Reply;
+use sched_core::ids::{RequestKey, RunId, TaskId};
 use sched_core::jobs::calls::{ALL_POSITIONS, Order, calls_with_key, scan_calls};
 use sched_core::jobs::{CallFilter, CallPosition, CallStage};
 use sched_core::run::{Run, RunOutcome};
@@ -254,6 +257,10 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
         }
     }
     let task = optional_task(call.task)?;
+    let request = call.request_id.map(|key| RequestKey::Caller {
+        namespace: namespace_or_default(call.namespace.clone().unwrap_or_default()),
+        key,
+    });
     let calls = call.calls.filter(|calls| *calls != v1::CallFilter::default());
     let filter = RunFilter {
         states,
@@ -288,6 +295,21 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
             .then(|| redact::redact_run(&access, &run.namespace, shown))
             .filter(|shown| call.queue.is_none() || call.queue == shown.queue)
     };
+    if let Some(key) = request {
+        let mut context = RequestContext::without_key(&api.caller);
+        context.key = Some(key);
+        let Some(Reply::Runs(runs)) = context.stored_reply(&view).map(|stored| stored.reply) else {
+            return Ok(Default::default());
+        };
+        let Some(&id) = runs.first().filter(|id| task.is_none_or(|task| task == id.task)) else {
+            return Ok(Default::default());
+        };
+        let mut runs =
+            offload(move || list_task_runs(&view, id.task, &filter, id.number + 1, 1, shown).or_stop()).await?.runs;
+        // Retention may have deleted the call, and the list then has an older one.
+        runs.retain(|run| run.id == Some(to_wire::run_id(id)));
+        return Ok(v1::ListRunsReply { runs, ..Default::default() });
+    }
     if let Some(parent) = parent {
         let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
         return Ok(offload(move || list_children(&view, &parent, &filter, first, limit, shown).or_stop()).await?);
