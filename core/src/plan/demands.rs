@@ -1,7 +1,7 @@
 //! Requirements that a worker must meet to take a run.
 
 use crate::access::AllowList;
-use crate::jobs::ReleaseId;
+use crate::jobs::{APP_LABEL, NAMESPACE_LABEL, ReleaseId};
 use crate::run::Run;
 use crate::run::queue::Isolation;
 use crate::task::{Placement, TaskStatus};
@@ -26,7 +26,8 @@ pub struct WorkerRequirements {
     pub is_backfill: bool,
     /// How the run is kept apart from other runs. Set only if the run is suspected of having crashed its earlier workers.
     pub isolation: Option<Isolation>,
-    /// For a run of a job, the releases that know the job. Other runs go only to workers that belong to no application.
+    /// For a run of a job, the releases that know the job. Other runs go to an application's workers only if they require
+    /// its label, as the schedules do that a library makes at run time.
     pub releases: Option<Vec<ReleaseId>>,
 }
 
@@ -79,7 +80,11 @@ impl WorkerRequirements {
             && namespaces.allows(&self.namespace)
             && match (&self.releases, ReleaseId::of_worker(labels)) {
                 (Some(releases), Some(own)) => releases.contains(&own),
-                (releases, own) => releases.is_none() && own.is_none(),
+                (None, Some(_)) => {
+                    self.placement.require.contains_key(APP_LABEL)
+                        && labels.get(NAMESPACE_LABEL) == Some(&self.namespace)
+                }
+                (releases, None) => releases.is_none(),
             }
     }
 
