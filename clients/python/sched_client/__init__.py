@@ -5,6 +5,7 @@ from .app import App
 from .client import Client
 from .context import Context, GiveUp, Snooze, Stopped, current
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
+from .hooks import Failure
 from .job import Call, Handle, Job
 
 __all__ = [
@@ -12,6 +13,7 @@ __all__ = [
     "Call",
     "Client",
     "Context",
+    "Failure",
     "GiveUp",
     "Handle",
     "Job",

@@ -1,13 +1,22 @@
 """An application: jobs that are deployed together."""
 
+import asyncio
 import functools
+import inspect
 import os
 import re
-from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Protocol, Unpack, overload
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from .client import Client
+from .context import Context
+from .hooks import FAILURE_JOB, Failure, Hooks, around, fit_headers, logging_errors, to_hook
 from .job import Backend, Call, Handle, Job, JobOptions, P, R, offload
+
+EnqueueHook = TypeVar("EnqueueHook", bound=Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]])
+AttemptHook = TypeVar("AttemptHook", bound=Callable[[Context], Iterator[None]])
+ProcessHook = TypeVar("ProcessHook", bound=Callable[[], Iterator[None]])
+FailureHook = TypeVar("FailureHook", bound=Callable[[Failure], object])
 
 
 class JobDecorator(Protocol):
@@ -32,6 +41,7 @@ class App:
         self.jobs: dict[str, Job[..., Any, Any]] = {}
         self._client = client
         self._capture: Backend | None = None
+        self._hooks = Hooks()
 
     @property
     def client(self) -> Client:
@@ -56,13 +66,70 @@ class App:
         fails, this raises :class:`errors.PartlyEnqueued`.
         """
         calls, backend = list(calls), self._backend
-        runs = backend.enqueue_calls(call.document for call in calls)
+        runs = self._send(calls, backend.enqueue_calls)
         return [Handle(run, call.job, backend) for call, run in zip(calls, runs, strict=True)]
 
     async def aenqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
         """Async version of :meth:`enqueue_many`."""
         prepared = list(calls)
         return await offload(lambda: self.enqueue_many(prepared))
+
+    def around_enqueue(self, hook: EnqueueHook) -> EnqueueHook:
+        """Adds a generator that gets the calls of each enqueue, and their common headers, which it may change before its ``yield``. If
+        it raises an error, that is logged, and the calls are still enqueued.
+        """
+        self._hooks.enqueue.append(functools.partial(logging_errors, to_hook(hook)))
+        return hook
+
+    def around_attempt(self, hook: AttemptHook) -> AttemptHook:
+        """Adds a generator that gets the context of each attempt. Its ``yield`` raises what the job raises, and its errors count as
+        the job's.
+        """
+        self._hooks.attempt.append(to_hook(hook))
+        return hook
+
+    def around_process(self, hook: ProcessHook) -> ProcessHook:
+        """Adds a generator that starts with each process of a worker, and continues when that process exits in an orderly way."""
+        self._hooks.process.append(to_hook(hook))
+        return hook
+
+    def on_failure(self, hook: FailureHook) -> FailureHook:
+        """Adds a plain or ``async`` function that gets each run that has failed for good, also after a crash, a time limit or an expiry.
+        These hooks run at least once, on any worker of the run's queue, as the job ``APP.on_failure`` with three tries.
+        """
+        if not self._hooks.failure:
+            self.job(name=FAILURE_JOB, tries=3)(self._call_failure_hooks)
+        self._hooks.failure.append(hook)
+        return hook
+
+    def _call_failure_hooks(self, run: str) -> Any:
+        found = self._backend.get_run(run)
+        # Somebody may have retried the run in the meantime.
+        if found.state not in ("FAILED", "LOST"):
+            return None
+        failure = Failure(found.name.partition(".")[2], run, found.get("args"), found.get("reason") or "")
+        errors, pending = [], []
+        # Plain hooks run outside of the event loop, because libraries such as Django's ORM refuse to run inside.
+        for hook in self._hooks.failure:
+            try:
+                if inspect.isawaitable(value := hook(failure)):
+                    pending.append(value)
+            except Exception as error:
+                errors.append(error)
+
+        async def finish() -> None:
+            for value in [*errors, *await asyncio.gather(*pending, return_exceptions=True)]:
+                if isinstance(value, BaseException):
+                    raise value
+
+        return finish()
+
+    def _send(self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]) -> R:
+        """Runs the hooks of an enqueue around ``store``, which gets the documents of the calls."""
+        headers: dict[str, str] = {}
+        with around(self._hooks.enqueue, calls, headers):
+            extra = {"headers": fit_headers(headers)} if headers else {}
+            return store([{**call.document, **extra} for call in calls])
 
     @property
     def _backend(self) -> Backend:
@@ -72,7 +139,7 @@ class App:
         return self.jobs.get(name)
 
     def _queues(self) -> set[str]:
-        return {job.queue for job in self.jobs.values()} or {self.name}
+        return {job.queue for job in self.jobs.values() if job.name != FAILURE_JOB} or {self.name}
 
 
 @functools.lru_cache(maxsize=1)

@@ -23,15 +23,16 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import pydantic_core
 
 from .app import App
-from .context import CURRENT, Context, FailureWithResult, GiveUp, Snooze, Stopped, unwrap_decision
+from .context import CURRENT, Context, GiveUp, Snooze, Stopped, current, unwrap_decision
 from .encoding import to_json
 from .errors import WrongArguments
+from .hooks import around
 from .job import Job
 from .leftovers import Leftovers
 
@@ -88,7 +89,7 @@ class OutputTee(io.FileIO):
 class Runner:
     """Runs the jobs that arrive on ``channel``, a socket to the parent."""
 
-    def __init__(self, target: str, worker: str, channel: int) -> None:
+    def __init__(self, target: str, worker: str, channel: int, cleanup: ExitStack) -> None:
         self._worker = worker
         self._channel = channel
         self._reader = MessageReader()
@@ -104,6 +105,8 @@ class Runner:
             io.TextIOWrapper(OutputTee(number, self._send_output), "utf-8", "backslashreplace", write_through=True) for number in (1, 2)
         )
         self._app = _load_app(target)
+        # Enter the hooks before the state of the process is recorded, so that their threads and files count as no job's leftovers.
+        cleanup.enter_context(around(self._app._hooks.process))
         self._streams = sys.stdout, sys.stderr
         self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
         self._leftovers = Leftovers()
@@ -177,10 +180,11 @@ class Runner:
             job, call = self._bind(start)
             try:
                 self._is_stoppable = True
-                value = call()
-                # The call can still return a coroutine, because a decorator can make an `async` function look synchronous.
-                if inspect.iscoroutine(value):
-                    value = self._run_coroutine(value)
+                with around(self._app._hooks.attempt, current()):
+                    value = call()
+                    # The call can still return a coroutine, because a decorator can make an `async` function look synchronous.
+                    if inspect.iscoroutine(value):
+                        value = self._run_coroutine(value)
             finally:
                 self._is_stoppable = False
             report["result"] = job._encode_result(value)
@@ -200,7 +204,9 @@ class Runner:
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
             job, call = self._bind(start)
-            report["result"] = job._encode_result(await call())
+            with around(self._app._hooks.attempt, current()):
+                value = await call()
+            report["result"] = job._encode_result(value)
 
     @contextmanager
     def _reporting(self, start: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -216,6 +222,8 @@ class Runner:
             if self._channel < 0:
                 raise
             report = _report_error(error, getattr(self._app.jobs.get(start["job"]), "__module__", None) or "")
+            if context._result_of_failure is not None:
+                report["result"] = context._result_of_failure
         CURRENT.set(None)
         self._plain = None
         task = self._tasks.pop(attempt, None)
@@ -303,8 +311,6 @@ def _raise_stopped() -> None:
 
 
 def _report_error(error: BaseException, module: str) -> dict[str, Any]:
-    if isinstance(error, FailureWithResult) and error.__cause__:
-        return {**_report_error(error.__cause__, module), "result": error.result}
     if isinstance(error, Unfit):
         return {"outcome": "unfit", "reason": _shorten(error)}
     error = unwrap_decision(error)
@@ -379,7 +385,8 @@ def main(target: str, worker: str, channel: int, lifeline: int) -> None:
         os.set_inheritable(descriptor, False)
     _die_with_parent(lifeline)
     faulthandler.enable()
-    Runner(target, worker, channel).serve()
+    with ExitStack() as cleanup:
+        Runner(target, worker, channel, cleanup).serve()
 
 
 if __name__ == "__main__":

@@ -40,17 +40,13 @@ def unwrap_decision(error: BaseException) -> BaseException:
     return error
 
 
-class FailureWithResult(Exception):
-    """Fails the attempt as if ``__cause__`` had been raised, and passes ``result`` to the next attempt as ``last_result``."""
-
-    def __init__(self, result: Any) -> None:
-        self.result = result
-
-
 class Context:
     """One attempt of a job."""
 
     def __init__(self, start: Mapping[str, Any], worker: str, report: Callable[[int, str], None]) -> None:
+        self.job: str = start.get("job", "")
+        self.headers: Mapping[str, str] = start.get("headers", {})
+        """Values from the hooks around the call's enqueue."""
         self.run: str = start["run"]
         """``TASK:NUMBER``; the same for all attempts."""
         self.attempt: str = start["attempt"]
@@ -65,6 +61,8 @@ class Context:
         self.traceparent: str | None = start.get("traceparent")
         self.worker = worker
         self._report = report
+        # If the attempt fails, the next one gets this as its `last_result`.
+        self._result_of_failure: Any = None
 
     def progress(self, percent: float, message: str = "") -> None:
         """Reports progress for ``schedcli get`` and the dashboard, and restarts the ``progress_timeout``."""
@@ -83,8 +81,8 @@ def current() -> Context:
     return CURRENT.get() or local_context("0:0")
 
 
-def local_context(run: str, try_number: int = 1) -> Context:
+def local_context(run: str, try_number: int = 1, **fields: Any) -> Context:
     """Returns the context of a job that runs without a cluster."""
     now_ms = 1000 * datetime.now(UTC).timestamp()
     start = {"run": run, "attempt": run, "attempt_number": try_number, "try_number": try_number, "scheduled_at_ms": now_ms}
-    return Context(start, "", lambda *_: None)
+    return Context(start | fields, "", lambda *_: None)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from importlib import import_module
@@ -26,11 +26,11 @@ from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 from django.utils.json import normalize_json
-from django.utils.module_loading import autodiscover_modules
+from django.utils.module_loading import autodiscover_modules, import_string
 
 from .app import App
 from .client import Client
-from .context import FailureWithResult, GiveUp, Snooze, Stopped, current, unwrap_decision
+from .context import GiveUp, Snooze, Stopped, current, unwrap_decision
 from .encoding import UNSTORED, Duration, check_json, check_size, require_stored, to_json, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Job, JobOptions, offload
@@ -87,7 +87,7 @@ class Result(DjangoResult):
 
 class Backend(BaseTaskBackend):
     """The ``OPTIONS`` setting must contain ``APP``, which is the application's name. It may also contain ``ENDPOINTS``, ``TOKEN``,
-    ``NAMESPACE`` and ``DEADLINE``.
+    ``NAMESPACE``, ``DEADLINE``, and ``HOOKS``, which lists the paths of functions that take the :class:`App` and add hooks to it.
     """
 
     task_class = Task
@@ -96,11 +96,19 @@ class Backend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         options = {key.lower(): tuple(value) if isinstance(value, list) else value for key, value in self.options.items()}
-        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace", "deadline"}:
+        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace", "deadline", "hooks"}:
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN, NAMESPACE and DEADLINE"
+                f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN, NAMESPACE, DEADLINE and HOOKS"
             )
-        self.app = _TaskApp(self, str(options.pop("app")), _shared_client(**options) if options else None)
+        name, self._hook_paths = str(options.pop("app")), options.pop("hooks", ())
+        self._app = _TaskApp(self, name, _shared_client(**options) if options else None)
+
+    @functools.cached_property
+    def app(self) -> _TaskApp:
+        """The app that has the backend's jobs. Its hooks are imported only now, because their modules may declare tasks."""
+        for add_hooks in list(map(import_string, self._hook_paths)):
+            add_hooks(self._app)
+        return self._app
 
     def validate_task(self, task: DjangoTask) -> None:
         super().validate_task(task)
@@ -188,7 +196,8 @@ class Backend(BaseTaskBackend):
             result.errors.append(_to_task_error(type(error), traceback.format_exc()))
             if isinstance(decision, GiveUp) or context.try_number >= getattr(task, "tries", 1):
                 self._finish(result, TaskResultStatus.FAILED, None)
-            raise FailureWithResult(_save(result, None)) from error
+            context._result_of_failure = _save(result, None)
+            raise
         copied = {"call": call} if len(to_json(call)) in COPIED_CALL_BYTES else {}
         try:
             state = _save(result, normalize_json(value), **copied)
@@ -207,13 +216,7 @@ class _TaskJob(Job[..., Any, Any]):
 
     def __init__(self, app: _TaskApp, task: DjangoTask) -> None:
         def run(**call: Any) -> Any:
-            # Clean up database connections before and after the job, as Django does around a request.
-            reset_queries()
-            close_old_connections()
-            try:
-                return app._tasks._execute(task, call)
-            finally:
-                close_old_connections()
+            return app._tasks._execute(task, call)
 
         options = {name: value for name in JobOptions.__annotations__ if (value := getattr(task, name, None)) is not None}
         options.update(name=task.module_path, queue=app._queue(task.queue_name), priority=int(task.priority))
@@ -246,6 +249,7 @@ class _TaskApp(App):
     def __init__(self, backend: Backend, name: str, client: Client | None) -> None:
         super().__init__(name, client)
         self._tasks = backend
+        self.around_attempt(_clean_connections)
 
     def add_job(self, task: DjangoTask) -> _TaskJob:
         """Returns the job of a task. Its options are those of the declaration, even if ``task`` is a copy from ``using``."""
@@ -280,6 +284,16 @@ def app(alias: str = "default") -> App:
     for task in [task for (owner, _), task in _declared.items() if owner == alias]:
         backend.app.add_job(task)
     return backend.app
+
+
+def _clean_connections(_: object) -> Iterator[None]:
+    """Cleans up database connections around an attempt and its other hooks, as Django does around a request."""
+    reset_queries()
+    close_old_connections()
+    try:
+        yield
+    finally:
+        close_old_connections()
 
 
 def _import_task(path: str) -> DjangoTask | None:

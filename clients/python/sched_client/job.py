@@ -8,7 +8,7 @@ import copy
 import functools
 import inspect
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -19,6 +19,7 @@ from uuid import UUID
 from .client import ENDED_STATES, Record
 from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_seconds, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
+from .hooks import Hooks
 
 P = ParamSpec("P")
 #: ``R`` is the job's result type, and ``D`` is the type returned by calling the job directly. They differ for an ``async`` function.
@@ -84,6 +85,9 @@ class JobOwner(Protocol):
 
     name: str
     jobs: dict[str, Job[..., Any, Any]]
+    _hooks: Hooks
+
+    def _send(self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]) -> R: ...
 
     @property
     def _backend(self) -> Backend: ...
@@ -190,7 +194,7 @@ class Call(Generic[R]):
     def enqueue(self) -> Handle[R]:
         """Enqueues the call, for a worker to run."""
         backend = self.job.app._backend
-        return Handle(backend.enqueue_calls([self.document])[0], self.job, backend)
+        return Handle(self.job.app._send([self], backend.enqueue_calls)[0], self.job, backend)
 
 
 @dataclass(frozen=True)

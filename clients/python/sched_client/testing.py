@@ -20,6 +20,7 @@ from unittest.mock import patch
 from .client import Client, Record
 from .context import CURRENT, local_context
 from .errors import SchedError
+from .hooks import around
 from .job import Call, JobOwner
 from .keys import admin_token
 
@@ -44,14 +45,15 @@ class Queue:
         for number, call in enumerate(self.calls, 1):
             if (run := self._runs[id := f"1:{number}"]).state == "PENDING":
                 run.update(state="FAILED", reason="it has not returned")
-                run.update(result=contextvars.copy_context().run(_execute, id, call, try_number), state="FINISHED")
+                run.update(result=contextvars.copy_context().run(_execute, id, call, run.headers, try_number), state="FINISHED")
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any]]) -> list[str]:
         ids = []
-        for call in calls:
+        for call in map(dict, calls):
+            headers = call.pop("headers", {})
             self.calls.append(Call(self._app.jobs[call["job"].partition(".")[2]], call))
             ids.append(f"1:{len(self._runs) + 1}")
-            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING")
+            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING", headers=headers)
         if self._inline:
             self.run()
         return ids
@@ -68,13 +70,14 @@ class Queue:
         self._runs[run].update(state="TERMINATED")
 
 
-def _execute(id: str, call: Call[Any], try_number: int) -> Any:
-    CURRENT.set(local_context(id, try_number))
-    value = call.job._bind(call.document["args"])()
-    if inspect.iscoroutine(value):
-        # The test's thread may already run an event loop.
-        with ThreadPoolExecutor(1) as thread:
-            value = thread.submit(contextvars.copy_context().run, lambda: asyncio.run(value)).result()
+def _execute(id: str, call: Call[Any], headers: Mapping[str, str], try_number: int) -> Any:
+    CURRENT.set(context := local_context(id, try_number, job=call.job.name, headers=headers))
+    with around(call.job.app._hooks.attempt, context):
+        value = call.job._bind(call.document["args"])()
+        if inspect.iscoroutine(value):
+            # The test's thread may already run an event loop.
+            with ThreadPoolExecutor(1) as thread:
+                value = thread.submit(contextvars.copy_context().run, lambda: asyncio.run(value)).result()
     return call.job._encode_result(value)
 
 

@@ -22,6 +22,7 @@ from pydantic_core import to_json
 
 from .client import Client
 from .errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
+from .hooks import FAILURE_JOB
 from .pool import CONTACT_AGE_MAX, KILL_DELAY, Pool, log
 from .supervisor import now
 from .transport import PAUSE_MIN
@@ -122,7 +123,7 @@ class Worker:
     def _update_identity(self) -> None:
         app, jobs = self._pool.app.result(), self._pool.jobs
         labels = {"app": app["name"], "app-namespace": self._client.namespace, "app-version": _version_of(jobs)}
-        queues = sorted({*app["queues"], *(job["task"]["action"]["queue"] for job in jobs.values())})
+        queues = sorted({*app["queues"], *(job["task"]["action"]["queue"] for name, job in jobs.items() if name != FAILURE_JOB)})
         self._identity.update(queues=self._settings.queues or queues, labels=self._settings.labels | labels)
 
     async def _poll_until_left(self) -> None:
