@@ -3,7 +3,7 @@
 from . import errors
 from .app import App
 from .client import Client
-from .context import Context, GiveUp, Snooze, Stopped, current
+from .context import Context, GiveUp, Retry, Snooze, Stopped, current
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
 from .hooks import Failure
 from .job import Call, Handle, Job
@@ -20,6 +20,7 @@ __all__ = [
     "JobCancelled",
     "JobFailed",
     "ResultNotStored",
+    "Retry",
     "SchedError",
     "Snooze",
     "Stopped",

@@ -29,7 +29,7 @@ from typing import Any
 import pydantic_core
 
 from .app import App
-from .context import CURRENT, Context, GiveUp, Snooze, Stopped, current, unwrap_decision
+from .context import CURRENT, Context, Retry, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
 from .encoding import to_json
 from .errors import WrongArguments
 from .hooks import around
@@ -221,7 +221,7 @@ class Runner:
             # If this process was forked by the job, re-raise the exception, so that `sys.exit` still ends the process.
             if self._channel < 0:
                 raise
-            report = _report_error(error, getattr(self._app.jobs.get(start["job"]), "__module__", None) or "")
+            report = _report_error(error, self._app.jobs.get(start["job"]))
             if context._result_of_failure is not None:
                 report["result"] = context._result_of_failure
         CURRENT.set(None)
@@ -310,12 +310,15 @@ def _raise_stopped() -> None:
     raise Stopped
 
 
-def _report_error(error: BaseException, module: str) -> dict[str, Any]:
+def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[str, Any]:
     if isinstance(error, Unfit):
         return {"outcome": "unfit", "reason": _shorten(error)}
     error = unwrap_decision(error)
     if isinstance(error, Snooze):
         return {"outcome": "snoozed", "delay": error.delay, "reason": _shorten(error)}
+    report = {"outcome": "failed", "retry": may_retry(error, job._retry_on if job else None)}
+    if isinstance(error, Retry):
+        report["delay"], error = error.delay, cause_of(error)
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
@@ -324,8 +327,8 @@ def _report_error(error: BaseException, module: str) -> dict[str, Any]:
         traceback.print_exception(error.with_traceback(frames))
     # Unlike `str(error)`, this works even if the exception's `__str__` raises.
     message = str(traceback.TracebackException(type(error), error, None))
-    reason = f"{type(error).__name__}{_find_place(error, module)}: {message}".removesuffix(": ")
-    return {"outcome": "failed", "retry": not isinstance(error, GiveUp), "reason": _shorten(reason)}
+    reason = f"{type(error).__name__}{_find_place(error, getattr(job, '__module__', None) or '')}: {message}".removesuffix(": ")
+    return report | {"reason": _shorten(reason)}
 
 
 def _find_place(error: BaseException, module: str) -> str:

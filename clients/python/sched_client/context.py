@@ -10,19 +10,27 @@ from .encoding import Duration, format_delay, format_duration, to_seconds
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400
 
+ErrorClasses = type[Exception] | tuple[type[Exception], ...]
+
 
 class GiveUp(Exception):
     """Raise this in a job to fail it without any retry."""
 
 
-class Snooze(Exception):
-    """Raise this in a job to run it again after ``delay``. The current attempt does not count as a try."""
-
+class _Delayed(Exception):
     def __init__(self, delay: Duration, reason: str = "") -> None:
         super().__init__(reason)
         # Validate the delay now. An invalid delay would make the node reject the worker's whole request, which also carries the results of
         # other jobs.
         self.delay = format_duration(min(to_seconds(format_delay(delay)), SNOOZE_MAX))
+
+
+class Snooze(_Delayed):
+    """Raise this in a job to run it again after ``delay``. The current attempt does not count as a try."""
+
+
+class Retry(_Delayed):
+    """Raise this in a job to fail the try, and to start the next one after ``delay``. With ``from error``, that error is the reason."""
 
 
 class Stopped(KeyboardInterrupt):
@@ -34,10 +42,24 @@ class Stopped(KeyboardInterrupt):
 
 
 def unwrap_decision(error: BaseException) -> BaseException:
-    """Unwraps an exception group that contains only :class:`Snooze` and :class:`GiveUp`. Returns any other error unchanged."""
-    while isinstance(error, BaseExceptionGroup) and error.split((Snooze, GiveUp))[1] is None:
+    """Unwraps an exception group that contains only :class:`Snooze`, :class:`Retry` and :class:`GiveUp`. Returns others unchanged."""
+    while isinstance(error, BaseExceptionGroup) and error.split((_Delayed, GiveUp))[1] is None:
         error = (error.subgroup(GiveUp) or error).exceptions[0]
     return error
+
+
+def cause_of(error: BaseException) -> BaseException:
+    """Returns the error that explains a failed try."""
+    error = unwrap_decision(error)
+    return (error.__cause__ or error) if isinstance(error, Retry) else error
+
+
+def may_retry(error: BaseException, retry_on: ErrorClasses | None) -> bool:
+    """Whether a job that has raised this error may get another try."""
+    error = unwrap_decision(error)
+    if isinstance(error, (GiveUp, Retry)) or retry_on is None:
+        return not isinstance(error, GiveUp)
+    return error.split(retry_on)[1] is None if isinstance(error, BaseExceptionGroup) else isinstance(error, retry_on)
 
 
 class Context:

@@ -30,7 +30,7 @@ from django.utils.module_loading import autodiscover_modules, import_string
 
 from .app import App
 from .client import Client
-from .context import GiveUp, Snooze, Stopped, current, unwrap_decision
+from .context import ErrorClasses, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
 from .encoding import UNSTORED, Duration, check_json, check_size, require_stored, to_json, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Job, JobOptions, offload
@@ -64,6 +64,7 @@ class Task(DjangoTask):
 
     tries: int = 1
     retry_delay: Duration | None = None
+    retry_on: ErrorClasses | None = None
     time_limit: Duration | None = None
     progress_timeout: Duration | None = None
     lease: Duration | None = None
@@ -190,11 +191,10 @@ class Backend(BaseTaskBackend):
         try:
             value = task.call(*([TaskContext(task_result=result)] if task.takes_context else []), *result.args, **result.kwargs)
         except BaseException as error:
-            decision = unwrap_decision(error)
-            if isinstance(decision, (Snooze, Stopped)):
+            if isinstance(unwrap_decision(error), (Snooze, Stopped)):
                 raise
-            result.errors.append(_to_task_error(type(error), traceback.format_exc()))
-            if isinstance(decision, GiveUp) or context.try_number >= getattr(task, "tries", 1):
+            result.errors.append(_to_task_error(type(cause_of(error)), traceback.format_exc()))
+            if not may_retry(error, getattr(task, "retry_on", None)) or context.try_number >= getattr(task, "tries", 1):
                 self._finish(result, TaskResultStatus.FAILED, None)
             context._result_of_failure = _save(result, None)
             raise

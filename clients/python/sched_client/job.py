@@ -17,6 +17,7 @@ from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, 
 from uuid import UUID
 
 from .client import ENDED_STATES, Record
+from .context import ErrorClasses
 from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_seconds, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
 from .hooks import Hooks
@@ -41,6 +42,7 @@ class JobOptions(TypedDict, total=False):
     queue: str
     tries: int
     retry_delay: Duration
+    retry_on: ErrorClasses
     time_limit: Duration
     progress_timeout: Duration
     lease: Duration
@@ -108,6 +110,10 @@ class Job(Generic[P, R, D]):
         self.is_async = inspect.iscoroutinefunction(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self.name}: a generator cannot be a job; return a list")
+        self._retry_on = options.get("retry_on")
+        classes = self._retry_on if isinstance(self._retry_on, tuple) else [options.get("retry_on", Exception)]
+        if not all(isinstance(one, type) and issubclass(one, Exception) for one in classes):
+            raise TypeError(f"{self.name}: retry_on: expected a class of exceptions, or a tuple of them")
         self._schedule = _pick(options, "cron", "tz", durations=["every"])
         if ("cron" in options and "every" in options) or self._schedule.keys() == {"tz"}:
             raise ValueError(f"{self.name}: expected either cron, with an optional tz, or every")
