@@ -2,7 +2,7 @@
 
 import inspect
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -46,19 +46,20 @@ def to_hook(function: Callable[..., Iterator[object]]) -> Hook:
 
 
 @contextmanager
-def around(hooks: Iterable[Hook], *arguments: object) -> Iterator[None]:
+def around(hooks: Sequence[Hook], *arguments: object) -> Iterator[None]:
     """Runs a block inside hooks. A hook can replace the block's exception with another, but cannot make the block succeed."""
-    failure = None
-    with ExitStack() as stack:
-        for hook in hooks:
-            stack.enter_context(hook(*arguments))
+    if not hooks:
+        yield
+        return
+    with hooks[0](*arguments):
         try:
-            yield
+            with around(hooks[1:], *arguments):
+                yield
+            return
         except BaseException as error:
             failure = error
             raise
-    if failure is not None:
-        raise failure
+    raise failure
 
 
 @contextmanager
