@@ -6,7 +6,7 @@ from .client import Client
 from .context import Context, GiveUp, Retry, Snooze, Stopped, current
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
 from .hooks import Failure
-from .job import Call, Handle, Job
+from .job import Call, Handle, Job, Status
 
 __all__ = [
     "App",
@@ -23,6 +23,7 @@ __all__ = [
     "Retry",
     "SchedError",
     "Snooze",
+    "Status",
     "Stopped",
     "WrongArguments",
     "current",

@@ -17,6 +17,7 @@ import io
 import json
 import os
 import pkgutil
+import re
 import signal
 import sys
 import threading
@@ -29,7 +30,7 @@ from typing import Any
 import pydantic_core
 
 from .app import App
-from .context import CURRENT, Context, Retry, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
+from .context import CURRENT, Context, GiveUp, Retry, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
 from .encoding import to_json
 from .errors import WrongArguments
 from .hooks import around
@@ -176,6 +177,8 @@ class Runner:
 
     def _run_plain(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
+            if not start["job"]:
+                return self._enqueue_occurrence(start)
             self._plain = CURRENT.get()
             job, call = self._bind(start)
             try:
@@ -188,6 +191,13 @@ class Runner:
             finally:
                 self._is_stoppable = False
             report["result"] = job._encode_result(value)
+
+    def _enqueue_occurrence(self, start: dict[str, Any]) -> None:
+        """Enqueues the call of a schedule. The task's name selects the job, because a token can be limited to certain names."""
+        if not (named := re.match(f"{self._app.name}/([^/]+)/", start.get("name", ""))):
+            raise GiveUp(f"the task is neither a job nor a schedule of {self._app.name}")
+        own = {"job": f"{self._app.name}.{named[1]}", "request_id": f"outbox:run-{start['run']}"}
+        print("enqueued", *self._app.client.enqueue_calls([json.loads(start["payload"]["call"]) | own]))
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Runs a coroutine on the same event loop as the ``async`` jobs, because their connection pools are bound to that loop."""

@@ -5,6 +5,7 @@ import os
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Self
@@ -83,11 +84,14 @@ class Client:
     def request(self, method: str, path: str, body: object = None, *, wait: float = 0) -> Any:
         """Calls a route, such as ``("POST", "/v1/tasks/42/pause", {"note": "x"})``. Returns the response's JSON, or else its text.
 
-        ``wait`` is a time in seconds, which is sent as the query parameter ``wait``. The client's namespace is not added to the path.
+        ``wait`` is a time in seconds, which is sent as the query parameter ``wait``. The name of a task in the path is looked up in
+        the client's namespace, unless the path names another.
         """
         if not (method.isalpha() and method.isupper() and path.startswith("/")):
             raise ValueError(f"{method!r} {path!r}: expected a method and a path, such as GET /v1/status")
         path = quote(path, safe="/?&=%:,+@")
+        if path.startswith("/v1/tasks/") and not re.search("[?&]namespace=", path):
+            path += f"{'&' if '?' in path else '?'}{self._scope}"
         if wait:
             path += f"{'&' if '?' in path else '?'}wait={math.ceil(1000 * wait)}ms"
         return self._transport.request(method, path, b"" if body is None else to_json(body), deadline=self.deadline, wait=wait)
@@ -124,6 +128,21 @@ class Client:
     def get_run(self, run: str) -> Record:
         """Reads a run, such as ``"42:3"``."""
         return Record(self.request("GET", _run_path(run)))
+
+    def find_run(self, **query: str) -> str | None:
+        """Returns the id of the first run that ``GET /v1/runs`` lists for this query, such as ``task="shop.send", key="42"``."""
+        with suppress(NotFound):
+            for run in self.request("GET", f"/v1/runs?{urlencode(query)}&limit=1&{self._scope}")["runs"]:
+                return str(run["run"])
+        return None
+
+    def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
+        """Creates or replaces the task with this name. With ``None``, dequeues the task if it exists."""
+        if document is not None:
+            self.request("PUT", self._task_path(name), document)
+            return
+        with suppress(NotFound):
+            self.dequeue(name)
 
     def cancel_run(self, run: str) -> None:
         """Cancels a run that has not ended, or dismisses a call that has failed."""

@@ -18,7 +18,7 @@ from uuid import UUID
 
 from .client import ENDED_STATES, Record
 from .context import ErrorClasses
-from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_seconds, unstored_result
+from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_json, to_seconds, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
 from .hooks import Hooks
 
@@ -33,6 +33,8 @@ ASYNC_REQUESTS_MAX = 32
 #: Initial and maximum poll interval of ``aresult``. That method polls, because a long wait would occupy one of the ``ASYNC_REQUESTS_MAX``
 #: request threads.
 RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
+#: Tries that an occurrence of a schedule has for its enqueue.
+SCHEDULE_TRIES = 10
 
 
 class JobOptions(TypedDict, total=False):
@@ -80,6 +82,8 @@ class Backend(Protocol):
     def get_run(self, run: str, /) -> Record: ...
     def wait(self, run: str, timeout: float | None, /) -> Record: ...
     def cancel_run(self, run: str, /) -> None: ...
+    def find_run(self, *, task: str, key: str) -> str | None: ...
+    def put_task(self, name: str, document: Mapping[str, Any] | None, /) -> None: ...
 
 
 class JobOwner(Protocol):
@@ -165,6 +169,15 @@ class Job(Generic[P, R, D]):
         """
         return Handle(id, self, self.app._backend, _needs_check=True)
 
+    def find(self, key: str | int | UUID) -> Handle[R] | None:
+        """Returns the handle for the newest call with this key, or ``None`` if the cluster has no such call."""
+        run = self.app._backend.find_run(task=self.task_name, key=_encode_option("key", key))
+        return self.handle(run) if run else None
+
+    def unschedule(self, name: str) -> None:
+        """Removes a schedule that :meth:`Call.schedule` has made, if it exists."""
+        self.app._backend.put_task(f"{self.app.name}/{self.name}/{name}", None)
+
     def _describe(self) -> dict[str, Any]:
         """Returns the task document that a worker publishes, and a description of the arguments that the job accepts."""
         if self._schedule:
@@ -201,6 +214,33 @@ class Call(Generic[R]):
         """Enqueues the call, for a worker to run."""
         backend = self.job.app._backend
         return Handle(self.job.app._send([self], backend.enqueue_calls)[0], self.job, backend)
+
+    def schedule(self, name: str, *, cron: str | None = None, tz: str | None = None, every: Duration | None = None) -> None:
+        """Creates or replaces the job's schedule with this name, which enqueues the call at each occurrence. It is the task
+        ``APP/JOB/NAME``, so the call can have up to 64 KiB.
+        """
+        if (cron is None) == (every is None):
+            raise ValueError(f"{self.job.name}: expected either cron, with an optional tz, or every")
+        app, times = self.job.app, {"cron": cron, "tz": tz, "every": None if every is None else format_duration(every)}
+        task = {
+            "schedule": {field: value for field, value in times.items() if value is not None},
+            # As a text, the arguments keep the order of their keys and all digits of their numbers.
+            "action": {"queue": self.document.get("queue", self.job.queue), "payload": {"call": to_json(self.document).decode()}},
+            "policy": {"require": {"app": app.name}, "tries": SCHEDULE_TRIES},
+        }
+        app._backend.put_task(f"{app.name}/{self.job.name}/{name}", task)
+
+
+@dataclass(frozen=True)
+class Status:
+    """The state of a call at one moment."""
+
+    state: Literal["PENDING", "ASSIGNED", "RUNNING", "LOST", "FINISHED", "FAILED", "TERMINATED"]
+    progress: int | None
+    """The percentage that the running attempt has last reported, together with ``message``."""
+    message: str
+    reason: str
+    """Why the call has failed, or waits for another attempt."""
 
 
 @dataclass(frozen=True)
@@ -242,6 +282,16 @@ class Handle(Generic[R]):
                     raise TimeoutError(f"{self.job.name} (run {self.id}) has not ended within {timeout} s") from None
             await asyncio.sleep(min(pause, until - clock()))
             pause = min(1.5 * pause, RESULT_PAUSE_MAX)
+
+    def status(self) -> Status:
+        """Returns the call's state and progress, without waiting."""
+        run = self._read_run()
+        progress = run.get("progress") or {}
+        return Status(run.state, progress.get("percent"), progress.get("message") or "", run.get("reason") or "")
+
+    async def astatus(self) -> Status:
+        """Async version of :meth:`status`."""
+        return await offload(self.status)
 
     def cancel(self) -> None:
         """Cancels the call, and stops it if it is running. A call that has already ended keeps its result."""

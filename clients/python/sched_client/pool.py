@@ -167,7 +167,8 @@ class Pool:
     def add(self, start: dict[str, Any]) -> None:
         """Adds an attempt to those that wait. Jobs take turns, so that many prefetched calls of one job do not hold up another job."""
         if start["attempt"] not in self.held:
-            job = start["job"] = start.get("name", "").partition(".")[2]
+            app, _, job = start.get("name", "").partition(".")
+            job = start["job"] = job if app == self.app.result()["name"] else ""
             start["is_async"] = job in self.app.result()["async_jobs"]
             current = self._waiting[0].turn if self._waiting else 0
             turn = 1 + next((one.turn for one in reversed(self._waiting) if one.start["job"] == job), current)
@@ -372,5 +373,12 @@ class Pool:
             attempt.report.update(started_at_ms=int(1000 * (ended_at - now() + attempt.started_at)), ended_at_ms=int(1000 * ended_at))
             if report["outcome"] != "finished":
                 level = logging.WARNING if report["outcome"] in ("failed", "unfit") else logging.INFO
-                log.log(level, "%s (run %s) %s: %s", attempt.start["job"], attempt.start["run"], report["outcome"], report["reason"])
+                log.log(
+                    level,
+                    "%s (run %s) %s: %s",
+                    attempt.start["job"] or attempt.start.get("name"),
+                    attempt.start["run"],
+                    report["outcome"],
+                    report["reason"],
+                )
         self._on_news()

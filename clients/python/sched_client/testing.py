@@ -36,6 +36,8 @@ class Queue:
     def __init__(self, app: JobOwner, inline: bool) -> None:
         self.calls: list[Call[Any]] = []
         """All calls so far, also those that have run."""
+        self.schedules: dict[str, Mapping[str, Any]] = {}
+        """The task documents of the schedules, by ``APP/JOB/NAME``."""
         self._app = app
         self._inline = inline
         self._runs: dict[str, Record] = {}
@@ -53,7 +55,7 @@ class Queue:
             headers = call.pop("headers", {})
             self.calls.append(Call(self._app.jobs[call["job"].partition(".")[2]], call))
             ids.append(f"1:{len(self._runs) + 1}")
-            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING", headers=headers)
+            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING", key=call.get("key"), headers=headers)
         if self._inline:
             self.run()
         return ids
@@ -65,6 +67,12 @@ class Queue:
         if self._runs[run].state == "PENDING":
             raise TimeoutError(f"call {run} has not run; call run() of the captured queue first")
         return self._runs[run]
+
+    def find_run(self, *, task: str, key: str) -> str | None:
+        return next((id for id, run in reversed(self._runs.items()) if (run.name, run.key) == (task, key)), None)
+
+    def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
+        self.schedules = {known: task for known, task in {**self.schedules, name: document}.items() if task}
 
     def cancel_run(self, run: str) -> None:
         self._runs[run].update(state="TERMINATED")
