@@ -42,6 +42,7 @@ class App:
         self._client = client
         self._capture: Backend | None = None
         self._hooks = Hooks()
+        self._relay: Callable[..., None] | None = None
 
     @property
     def client(self) -> Client:

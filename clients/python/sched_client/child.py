@@ -2,9 +2,9 @@
 
 Jobs run in the main thread, and this module starts no other thread. So jobs may fork, handle signals, and use gevent.
 
-Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop`` and ``find``. The child sends ``ready``,
-``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. The child reads no messages while a
-plain job runs, so the parent stops such a job with a signal.
+Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop``, ``find`` and ``relay``. The child sends
+``ready``, ``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. The child reads no messages
+while a plain job runs, so the parent stops such a job with a signal.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ import json
 import os
 import pkgutil
 import re
+import select
 import signal
 import sys
 import threading
@@ -105,7 +106,7 @@ class Runner:
         sys.stdout, sys.stderr = (
             io.TextIOWrapper(OutputTee(number, self._send_output), "utf-8", "backslashreplace", write_through=True) for number in (1, 2)
         )
-        self._app = _load_app(target)
+        self._app = load_app(target)
         # Enter the hooks before the state of the process is recorded, so that their threads and files count as no job's leftovers.
         cleanup.enter_context(around(self._app._hooks.process))
         self._streams = sys.stdout, sys.stderr
@@ -131,6 +132,8 @@ class Runner:
                     contextvars.copy_context().run(self._run_plain, start)
                 elif kind == "find":
                     self._import_job(start)
+                elif kind == "relay" and self._app._relay:
+                    self._app._relay(self._has_input)
         except (EOFError, ConnectionError):
             self._asyncio.close()
 
@@ -269,6 +272,9 @@ class Runner:
         except WrongArguments as error:
             raise Unfit(f"wrong arguments for {error}") from None
 
+    def _has_input(self, timeout: float) -> bool:
+        return bool(select.select([self._channel], [], [], timeout)[0])
+
     def _receive(self) -> None:
         data = os.read(self._channel, 65536) if self._channel >= 0 else b""
         if not data:
@@ -357,7 +363,7 @@ def _shorten(text: object) -> str:
     return str(text).encode(errors="backslashreplace")[:TEXT_BYTES_MAX].decode(errors="ignore")
 
 
-def _load_app(target: str) -> App:
+def load_app(target: str) -> App:
     found = pkgutil.resolve_name(target)
     app = found() if inspect.isfunction(found) else found
     if not isinstance(app, App):
@@ -377,6 +383,7 @@ def _describe_app(app: App) -> dict[str, Any]:
         "async_jobs": [job.name for job in jobs if job.is_async],
         "jobs": _describe_jobs(jobs),
         "imports_jobs": app._imports_jobs,
+        "has_outbox": app._relay is not None,
         "client": {"endpoints": client._transport.addresses, "token": client._token, "namespace": client.namespace},
     }
 

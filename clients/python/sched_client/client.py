@@ -113,11 +113,11 @@ class Client:
             accepted += map(_to_accepted, answer["results"])
         return accepted
 
-    def enqueue_calls(self, calls: Iterable[Mapping[str, Any]]) -> list[str]:
-        """Sends calls of jobs in batches, and returns the ids of their runs."""
+    def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
+        """Sends calls of jobs, as documents or their JSON, in batches, and returns the ids of their runs."""
         runs: list[str] = []
         try:
-            for batch in _join_batches([to_json(call) for call in calls]):
+            for batch in _join_batches([call if isinstance(call, bytes) else to_json(call) for call in calls]):
                 runs += self._transport.request("POST", f"/v1/calls?{self._scope}", batch, deadline=self.deadline)["runs"]
         except SchedError as error:
             if runs:

@@ -42,6 +42,8 @@ PROMPT_STOP_MAX = 0.5
 VACANCY_MAX = 5.0
 #: Initial and maximum delay before a retry, after a process has failed to import the application.
 IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
+#: The place of the extra process that relays the application's outbox, and runs no jobs.
+RELAY_PLACE = -1
 
 
 @dataclass(eq=False, slots=True)
@@ -157,7 +159,7 @@ class Pool:
     @property
     def slots(self) -> int:
         """Number of usable slots. If some child processes fail to import the application, their share of the slots is not counted."""
-        missing = sum(now() - since > VACANCY_MAX for since in self._vacant_since.values())
+        missing = sum(now() - since > VACANCY_MAX for place, since in self._vacant_since.items() if place != RELAY_PLACE)
         return math.ceil(self._slots * (self._processes - missing) / self._processes)
 
     @property
@@ -301,7 +303,10 @@ class Pool:
 
     def _handle_message(self, child: Child, kind: str, id: str, value: Any) -> None:
         attempt = child.attempts.get(id)
-        if kind == "ready":
+        if kind == "ready" and child.place == RELAY_PLACE:
+            child.pid = value[0]
+            child.channel.write(encode_message("relay", "", None))
+        elif kind == "ready":
             child.pid, child.is_ready = value[0], True
             self._vacant_since.pop(child.place, None)
             if not self.app.done() and sum(one.is_ready for one in self._children) == self._processes:

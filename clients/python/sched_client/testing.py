@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import inspect
+import json
 import os
 import re
 import shutil
@@ -49,9 +50,9 @@ class Queue:
                 run.update(state="FAILED", reason="it has not returned")
                 run.update(result=contextvars.copy_context().run(_execute, id, call, run.headers, try_number), state="FINISHED")
 
-    def enqueue_calls(self, calls: Iterable[Mapping[str, Any]]) -> list[str]:
+    def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
         ids = []
-        for call in map(dict, calls):
+        for call in (json.loads(call) if isinstance(call, bytes) else dict(call) for call in calls):
             headers = call.pop("headers", {})
             self.calls.append(Call(self._app.jobs[call["job"].partition(".")[2]], call))
             ids.append(f"1:{len(self._runs) + 1}")

@@ -23,7 +23,7 @@ from pydantic_core import to_json
 from .client import Client
 from .errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
 from .hooks import FAILURE_JOB
-from .pool import CONTACT_AGE_MAX, KILL_DELAY, Pool, log
+from .pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, log
 from .supervisor import now
 from .transport import PAUSE_MIN
 
@@ -97,7 +97,11 @@ class Worker:
             helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._publish_jobs()))]
             if self._settings.prefetch is None:
                 helpers.append(group.create_task(self._adapt_prefetch()))
-            await self._drain_on_error(self._serve())
+            await _first_of(self._pool.app, self._news)
+            if not self._is_draining:
+                if self._pool.app.result()["has_outbox"]:
+                    children.append(group.create_task(self._drain_on_error(self._pool.keep_child(RELAY_PLACE))))
+                await self._drain_on_error(self._serve())
             # Stop any attempts that are still running. Such attempts exist only if the cluster has rejected the worker or is unreachable.
             self._stop_at = now()
             if not self._pool.is_idle:
@@ -114,9 +118,6 @@ class Worker:
         return self._stop_at < math.inf
 
     async def _serve(self) -> None:
-        await _first_of(self._pool.app, self._news)
-        if self._is_draining:
-            return
         self._client = Client(**self._pool.app.result()["client"])
         await self._poll_until_left()
 
