@@ -2,26 +2,34 @@
 
 Each Django task becomes a job, named after its module and function. Django's ``TaskResult`` has more fields than a run. The fields that
 describe the call are stored in the job's arguments. The fields that describe the tries are stored in the job's result, which a failed try
-passes to the next try. So this backend needs no database table.
+passes to the next try. So this backend needs no database table, except for its outbox.
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
+import json
+import os
+import re
 import traceback
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
 import django
+from asgiref.sync import sync_to_async
+from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, reset_queries
+from django.db import Error as DatabaseError
+from django.db import close_old_connections, connections, reset_queries, transaction
 from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
+from django.tasks.backends import immediate
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
@@ -34,6 +42,7 @@ from .context import ErrorClasses, Snooze, Stopped, cause_of, current, may_retry
 from .encoding import UNSTORED, Duration, check_json, check_size, require_stored, to_json, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Job, JobOptions, offload
+from .outbox import PREFIX, BaseOutbox, Execute
 
 if TYPE_CHECKING:
     DjangoTask = base.Task[Any, Any]
@@ -88,7 +97,8 @@ class Result(DjangoResult):
 
 class Backend(BaseTaskBackend):
     """The ``OPTIONS`` setting must contain ``APP``, which is the application's name. It may also contain ``ENDPOINTS``, ``TOKEN``,
-    ``NAMESPACE``, ``DEADLINE``, and ``HOOKS``, which lists the paths of functions that take the :class:`App` and add hooks to it.
+    ``NAMESPACE``, ``DEADLINE``, and ``HOOKS``, which lists the paths of functions that take the :class:`App` and add hooks to it. With
+    ``OUTBOX``, the alias of a database, ``enqueue`` takes part in the transactions of that database.
     """
 
     task_class = Task
@@ -97,12 +107,13 @@ class Backend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         options = {key.lower(): tuple(value) if isinstance(value, list) else value for key, value in self.options.items()}
-        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace", "deadline", "hooks"}:
+        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace", "deadline", "hooks", "outbox"}:
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN, NAMESPACE, DEADLINE and HOOKS"
+                f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN, NAMESPACE, DEADLINE, HOOKS and OUTBOX"
             )
-        name, self._hook_paths = str(options.pop("app")), options.pop("hooks", ())
+        name, self._hook_paths, database = str(options.pop("app")), options.pop("hooks", ()), options.pop("outbox", None)
         self._app = _TaskApp(self, name, _shared_client(**options) if options else None)
+        self.outbox = _Outbox(self._app, str(database)) if database else None
 
     @functools.cached_property
     def app(self) -> _TaskApp:
@@ -122,15 +133,21 @@ class Backend(BaseTaskBackend):
         return result
 
     async def aenqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
-        # Use a separate thread pool. Django's default `aenqueue` uses the single thread that all synchronous code shares, and would block
-        # it while the cluster is down.
-        result = await offload(lambda: self._submit(task, args, kwargs))
+        submit = functools.partial(self._submit, task, args, kwargs)
+        # The thread that all synchronous code shares has the database connection, but it must not wait for a cluster that is down.
+        result = await (sync_to_async(submit)() if self.outbox else offload(submit))
         await signals.task_enqueued.asend_robust(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> Result:
+        return self._read_result(result_id, self.outbox.find(result_id) if self.outbox else None)
+
+    def _find_run(self, result_id: str) -> str:
+        return (self.app.client.find_run(request_id=result_id) or result_id) if _is_of_outbox(result_id) else result_id
+
+    def _read_result(self, result_id: str, in_outbox: Mapping[str, Any] | None) -> Result:
         try:
-            run = self.app.client.get_run(result_id)
+            run = in_outbox or self.app.client.get_run(self._find_run(result_id))
         except NotFound:
             raise TaskResultDoesNotExist(result_id) from None
         owner, _, path = (run.get("name") or "").partition(".")
@@ -141,9 +158,18 @@ class Backend(BaseTaskBackend):
         return result
 
     async def aget_result(self, result_id: str) -> Result:
-        return await offload(lambda: self.get_result(result_id))
+        in_outbox = await sync_to_async(self.outbox.find)(result_id) if self.outbox else None
+        return await offload(lambda: self._read_result(result_id, in_outbox))
 
     def _submit(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
+        job, call = self._prepare(task, args, kwargs)
+        call["enqueued_at"] = _to_aware(timezone.now()).isoformat()
+        result = self._build_result(task, "", call)
+        _update(result, id=self.outbox.add(job, call) if self.outbox else job.enqueue(**call).id)
+        return result
+
+    def _prepare(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> tuple[_TaskJob, dict[str, Any]]:
+        """Returns the job with the options of a call, and the job's arguments."""
         self.validate_task(task)
         job = self.app.add_job(task)
         # Send only what `using` has changed, so that the other options follow the deployed code.
@@ -155,14 +181,11 @@ class Backend(BaseTaskBackend):
             "args": normalize_json(args),
             "kwargs": normalize_json(kwargs),
             "using": {"priority": task.priority, "queue_name": task.queue_name},
-            "enqueued_at": _to_aware(timezone.now()).isoformat(),
         }
         if task.run_after:
             job = job.options(at=_to_aware(task.run_after))
             call["run_after"] = _to_aware(task.run_after).isoformat()
-        result = self._build_result(task, "", call)
-        _update(result, id=job.enqueue(**call).id)
-        return result
+        return job, call
 
     def _build_result(self, task: DjangoTask, id: str, call: Mapping[str, Any]) -> Result:
         return Result(
@@ -183,7 +206,7 @@ class Backend(BaseTaskBackend):
     def _execute(self, task: DjangoTask, call: Mapping[str, Any]) -> dict[str, Any]:
         """Runs one try, and returns the job's result."""
         context, now = current(), timezone.now()
-        result = self._build_result(task, context.run, call)
+        result = self._build_result(task, call.get("id", context.run), call)
         _update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
         _restore(result, context.last_result)
         result.worker_ids.extend([""] * (context.attempt_number - 1) + [context.worker])
@@ -209,6 +232,63 @@ class Backend(BaseTaskBackend):
     def _finish(self, result: Result, status: TaskResultStatus, value: Any) -> None:
         _update(result, status=status, finished_at=timezone.now(), _return_value=value)
         signals.task_finished.send_robust(type(self), task_result=result)
+
+
+class ImmediateBackend(immediate.ImmediateBackend):
+    """A backend for tests, which accepts the options of :class:`Task`. It runs a task in this process, when its transaction commits."""
+
+    task_class = Task
+
+    def _execute_task(self, task_result: DjangoResult) -> None:
+        execute = cast(Any, super())._execute_task
+        transaction.on_commit(lambda: execute(task_result), using=self.options.get("OUTBOX"))
+
+
+class _Outbox(BaseOutbox):
+    """The outbox in one of Django's databases."""
+
+    def __init__(self, app: App, alias: str) -> None:
+        if alias not in settings.DATABASES or not any(name.startswith("sched_client.outbox") for name in settings.INSTALLED_APPS):
+            raise ImproperlyConfigured("OUTBOX: expected an alias from DATABASES, and sched_client.outbox in INSTALLED_APPS")
+        super().__init__(app, connections[alias].vendor == "postgresql")
+        self._alias = alias
+
+    @property
+    def _rows(self) -> Any:
+        return apps.get_model("sched.OutboxRow").objects.using(self._alias)
+
+    def add(self, job: _TaskJob, call: Mapping[str, Any]) -> str:
+        """Adds a call to the current transaction, and returns the id of its result."""
+        key = os.urandom(16).hex()
+        prepared = job.options(request_id=key).prepare(**call, id=PREFIX + key)
+        self._app._send([prepared], lambda documents: self._rows.create(**self._to_row(documents[0])))
+        return PREFIX + key
+
+    def find(self, result_id: str) -> dict[str, Any] | None:
+        """Describes a call like a run, if it still is in the table."""
+        if _is_of_outbox(result_id) and (row := self._rows.filter(document__startswith=f'{{"request_id":"{result_id}"').first()):
+            call = json.loads(row.document)
+            return {"name": call["job"], "args": call["args"], "state": "PENDING"}
+        return None
+
+    @contextmanager
+    def _connect(self, in_transaction: bool) -> Iterator[Execute]:
+        def execute(statement: str, **values: Any) -> Any:
+            cursor.execute(re.sub(r":(\w+)", r"%(\1)s", statement), values or None)
+            return cursor.fetchall() if cursor.description else []
+
+        connection = connections[self._alias]
+        try:
+            with transaction.atomic(self._alias) if in_transaction else nullcontext(), connection.cursor() as cursor:
+                yield execute
+        except DatabaseError:
+            # Django replaces a broken connection only between requests.
+            connection.close()
+            raise
+
+
+def _is_of_outbox(result_id: str) -> bool:
+    return bool(re.fullmatch(PREFIX + "[0-9a-f]{32}", str(result_id)))
 
 
 class _TaskJob(Job[..., Any, Any]):
