@@ -18,7 +18,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import django
 from asgiref.sync import sync_to_async
@@ -41,7 +41,7 @@ from .client import Client
 from .context import ErrorClasses, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
 from .encoding import UNSTORED, Duration, check_json, check_size, require_stored, to_json, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
-from .job import Job, JobOptions, offload
+from .job import Call, Handle, Job, JobOptions, offload
 from .outbox import PREFIX, BaseOutbox, Execute
 
 if TYPE_CHECKING:
@@ -55,6 +55,7 @@ ERROR_BYTES_MAX, TRACEBACK_BYTES_MAX = 16_000, 3000
 #: The cluster keeps only short arguments of a finished call, but Django's results show them. So arguments of these sizes are copied into
 #: the job's result.
 COPIED_CALL_BYTES = range(1024, 64 * 1024)
+_CALL_OPTIONS = ("expires", "tries", "key", "if_exists", "max_wait", "group_key")
 _STATUSES = {
     "PENDING": TaskResultStatus.READY,
     "ASSIGNED": TaskResultStatus.RUNNING,
@@ -83,6 +84,22 @@ class Task(DjangoTask):
     tz: str | None = None
     every: Duration | None = None
     policy: Mapping[str, Any] | None = None
+    call_options: tuple[tuple[str, Any], ...] = ()
+
+    def using(self, **options: Any) -> Self:
+        """Also accepts ``expires``, ``tries``, ``key``, ``if_exists``, ``max_wait`` and ``group_key``, as :meth:`Job.options` does."""
+        own = tuple((name, options.pop(name)) for name in _CALL_OPTIONS if name in options)
+        return replace(cast(Self, DjangoTask.using(self, **options)), call_options=self.call_options + own)
+
+    @property
+    def job(self) -> Job[..., Any, Any]:
+        """The task's job, for :meth:`Job.find` and :meth:`Job.unschedule`."""
+        return cast(Backend, self.get_backend()).app.add_job(self)
+
+    def prepare(self, /, *args: Any, **kwargs: Any) -> Call[Any]:
+        """Returns a call of the task, for :meth:`Call.schedule`."""
+        job, call = cast(Backend, self.get_backend())._prepare(self, args, kwargs)
+        return job.prepare(**call)
 
 
 class Result(DjangoResult):
@@ -93,6 +110,11 @@ class Result(DjangoResult):
     @property
     def return_value(self) -> Any:
         return require_stored(super().return_value)
+
+    def handle(self) -> Handle[Any]:
+        """Returns the call's handle, for ``status`` and ``cancel``. These raise :class:`NotFound` while the call is in the outbox."""
+        backend = cast(Backend, self.task.get_backend())
+        return backend.app.add_job(self.task).handle(backend._find_run(self.id))
 
 
 class Backend(BaseTaskBackend):
@@ -171,7 +193,8 @@ class Backend(BaseTaskBackend):
     def _prepare(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> tuple[_TaskJob, dict[str, Any]]:
         """Returns the job with the options of a call, and the job's arguments."""
         self.validate_task(task)
-        job = self.app.add_job(task)
+        options = dict(getattr(task, "call_options", ()))
+        job = self.app.add_job(task).options(**options)
         # Send only what `using` has changed, so that the other options follow the deployed code.
         if task.priority != job.task.priority:
             job = job.options(priority=int(task.priority))
@@ -182,6 +205,8 @@ class Backend(BaseTaskBackend):
             "kwargs": normalize_json(kwargs),
             "using": {"priority": task.priority, "queue_name": task.queue_name},
         }
+        if "tries" in options:
+            call["tries"] = options["tries"]
         if task.run_after:
             job = job.options(at=_to_aware(task.run_after))
             call["run_after"] = _to_aware(task.run_after).isoformat()
@@ -217,7 +242,7 @@ class Backend(BaseTaskBackend):
             if isinstance(unwrap_decision(error), (Snooze, Stopped)):
                 raise
             result.errors.append(_to_task_error(type(cause_of(error)), traceback.format_exc()))
-            if not may_retry(error, getattr(task, "retry_on", None)) or context.try_number >= getattr(task, "tries", 1):
+            if not may_retry(error, getattr(task, "retry_on", None)) or context.try_number >= call.get("tries", getattr(task, "tries", 1)):
                 self._finish(result, TaskResultStatus.FAILED, None)
             context._result_of_failure = _save(result, None)
             raise
