@@ -28,12 +28,7 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error as DatabaseError
 from django.db import close_old_connections, connections, reset_queries, transaction
-from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
-from django.tasks.backends import immediate
-from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
-from django.utils.json import normalize_json
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from .app import App
@@ -43,6 +38,20 @@ from .encoding import UNSTORED, Duration, check_json, check_size, require_stored
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Call, Handle, Job, JobOptions, offload
 from .outbox import PREFIX, BaseOutbox, Execute
+
+if TYPE_CHECKING or django.VERSION >= (6, 0):
+    from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
+    from django.tasks.backends import immediate
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.exceptions import TaskResultDoesNotExist
+    from django.utils.json import normalize_json
+else:
+    # Django 5.2 gets the Tasks framework from the package django-tasks.
+    from django_tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
+    from django_tasks.backends import immediate
+    from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.exceptions import TaskResultDoesNotExist
+    from django_tasks.utils import normalize_json
 
 if TYPE_CHECKING:
     DjangoTask = base.Task[Any, Any]
