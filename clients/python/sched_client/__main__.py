@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import logging
+import math
 import os
 import signal
 import socket
@@ -13,10 +14,13 @@ from contextlib import suppress
 from .child import load_app
 from .hooks import around
 from .output import relayed_output
+from .pool import ProcessLimits, log
 from .worker import Settings, Worker
 
 #: The highest value that nodes accept for a worker's ``--slots`` and ``--prefetch``.
 SLOTS_MAX = 1000
+#: Interval between two looks at the sources, in seconds.
+RELOAD_INTERVAL = 0.5
 
 
 def parse_command_line() -> Callable[[], int]:
@@ -34,19 +38,27 @@ def parse_command_line() -> Callable[[], int]:
     add("--name", default=f"{socket.gethostname()}-{os.urandom(3).hex()}", help="unique name [default: the host's, with a random suffix]")
     add("--label", metavar="K=V", action="append", default=[], help="label for the policies require and prefer; may be repeated")
     add("--grace", metavar="SECONDS", type=float, default=20, help="time for running jobs after SIGTERM [default: 20]")
+    add("--max-jobs", metavar="N", type=int, help="replace a process after this many jobs [default: no limit]")
+    add("--max-memory", metavar="MIB", type=int, help="replace a process that has more after a job [default: when it has doubled]")
+    add("--reload", action="store_true", help="start again when a Python file below this folder changes; for development")
     flags = verbs.parse_args()
     if flags.verb == "relay":
         return lambda: relay(flags.target)
     for name, least, most in (("processes", 1, SLOTS_MAX), ("slots", 1, SLOTS_MAX), ("prefetch", 0, SLOTS_MAX), ("grace", 0, 86400)):
         if (value := getattr(flags, name)) is not None and not least <= value <= most:
             parser.error(f"--{name}: {value}; expected {least} to {most}")
+    if any(limit is not None and limit < 1 for limit in (flags.max_jobs, flags.max_memory)):
+        parser.error("--max-jobs and --max-memory: expected at least 1")
     if not all("=" in label for label in flags.label):
         parser.error("--label: expected K=V")
     processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     processes = flags.processes or min(processors or 1, flags.slots or SLOTS_MAX)
     labels = dict(label.split("=", 1) for label in flags.label)
-    settings = Settings(flags.target, flags.name, processes, flags.slots or processes, flags.prefetch, flags.queue, labels, flags.grace)
-    return lambda: asyncio.run(work(settings))
+    limits = ProcessLimits(flags.max_jobs or math.inf, 2**20 * (flags.max_memory or math.inf))
+    settings = Settings(
+        flags.target, flags.name, processes, flags.slots or processes, flags.prefetch, flags.queue, labels, flags.grace, limits
+    )
+    return lambda: asyncio.run((work_and_reload if flags.reload else work)(settings))
 
 
 def relay(target: str) -> int:
@@ -60,6 +72,32 @@ def relay(target: str) -> int:
 
 async def work(settings: Settings) -> int:
     return await Worker(settings).run()
+
+
+async def work_and_reload(settings: Settings) -> int:
+    """Replaces the worker after each change of the sources. A worker that fails, as after a syntax error, waits for the next change."""
+    while True:
+        worker, sources = Worker(settings), read_change_times()
+        running = asyncio.create_task(worker.run())
+        while not worker.has_got_signal and await asyncio.to_thread(read_change_times) == sources:
+            await asyncio.sleep(RELOAD_INTERVAL)
+        if not worker.has_got_signal:
+            log.info("the sources have changed; reloading")
+            worker.drain(0)
+        code = await running
+        if worker.has_got_signal:
+            return code
+
+
+def read_change_times() -> dict[str, float]:
+    """Returns the Python files below the working folder, outside of hidden folders and libraries."""
+    times = {}
+    for folder, folders, files in os.walk("."):
+        folders[:] = [name for name in folders if not name.startswith(".") and name not in ("site-packages", "node_modules")]
+        for path in (os.path.join(folder, name) for name in files if name.endswith(".py")):
+            with suppress(OSError):
+                times[path] = os.path.getmtime(path)
+    return times
 
 
 if __name__ == "__main__":

@@ -91,8 +91,9 @@ class OutputTee(io.FileIO):
 class Runner:
     """Runs the jobs that arrive on ``channel``, a socket to the parent."""
 
-    def __init__(self, target: str, worker: str, channel: int, cleanup: ExitStack) -> None:
+    def __init__(self, target: str, worker: str, bytes_max: float, channel: int, cleanup: ExitStack) -> None:
         self._worker = worker
+        self._bytes_max = bytes_max
         self._channel = channel
         self._reader = MessageReader()
         self._inbox = deque[Any]()
@@ -247,7 +248,7 @@ class Runner:
             damage = "a failed job has left processes behind"
         else:
             damage = self._restore_process() or self._leftovers.find_leak(start["job"])
-        self._send("ended", attempt, [report, damage, self._leftovers.has_threads()])
+        self._send("ended", attempt, [report, damage or self._leftovers.find_excess(self._bytes_max), self._leftovers.has_threads()])
 
     def _restore_process(self) -> str:
         """Resets the streams, alarm and working folder for the next job. Returns an error message, or an empty string on success."""
@@ -400,14 +401,14 @@ def _die_with_parent(lifeline: int) -> None:
     fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
 
 
-def main(target: str, worker: str, channel: int, lifeline: int) -> None:
+def main(target: str, worker: str, bytes_max: float, channel: int, lifeline: int) -> None:
     for descriptor in (channel, lifeline):
         os.set_inheritable(descriptor, False)
     _die_with_parent(lifeline)
     faulthandler.enable()
     with ExitStack() as cleanup:
-        Runner(target, worker, channel, cleanup).serve()
+        Runner(target, worker, bytes_max, channel, cleanup).serve()
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
+    main(sys.argv[1], sys.argv[2], float(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5]))

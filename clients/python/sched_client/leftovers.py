@@ -3,6 +3,7 @@ before these leftovers harm another job.
 """
 
 import asyncio
+import math
 import os
 import resource
 import sys
@@ -84,6 +85,13 @@ class Leftovers:
             self._normal_bytes += max(0, self._last_bytes - before)
         if self._last_bytes > self._normal_bytes + max(self._normal_bytes, LEAK_BYTES_MIN):
             return f"its memory has grown from {self._normal_bytes >> 20} to {self._last_bytes >> 20} MiB"
+        return ""
+
+    def find_excess(self, bytes_max: float) -> str:
+        """Describes the process's memory if that exceeds ``bytes_max``. Otherwise returns an empty string."""
+        with suppress(OSError):
+            if bytes_max < math.inf and (used := self._resident_bytes()) > bytes_max:
+                return f"it has {used >> 20} MiB, which is above --max-memory"
         return ""
 
     def _resident_bytes(self) -> int:

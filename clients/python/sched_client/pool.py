@@ -46,6 +46,14 @@ IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
 RELAY_PLACE = -1
 
 
+@dataclass(frozen=True)
+class ProcessLimits:
+    """A process is replaced once it has run this many jobs, or if it has this many resident bytes after a job."""
+
+    jobs_max: float
+    bytes_max: float
+
+
 @dataclass(eq=False, slots=True)
 class Attempt:
     """An attempt that the cluster has assigned to this worker."""
@@ -89,6 +97,7 @@ class Child(asyncio.BufferedProtocol):
         """Its number in the pool, which its replacement inherits."""
         self.has_threads = False
         """Whether threads that earlier jobs have started are still running."""
+        self.started_count = 0
         self.attempts: dict[str, Attempt] = {}
         self.is_ready = self.is_shared = self.is_killed = False
         self.exit_code: int | None = None
@@ -134,7 +143,7 @@ class Child(asyncio.BufferedProtocol):
 class Pool:
     """Starts attempts, and enforces their limits. Calls ``on_news`` whenever an attempt's report is ready, or ``jobs`` has changed."""
 
-    def __init__(self, target: str, worker: str, processes: int, slots: int, on_news: Callable[[], None]) -> None:
+    def __init__(self, target: str, worker: str, processes: int, slots: int, limits: ProcessLimits, on_news: Callable[[], None]) -> None:
         self.app: asyncio.Future[dict[str, Any]] = asyncio.Future()
         """The application's description, once all processes have imported it."""
         self.jobs: dict[str, Any] = {}
@@ -144,7 +153,8 @@ class Pool:
         """When the last successful poll was sent."""
         self.done_count = 0
         """Attempts that have started and ended."""
-        self._command = [sys.executable, "-m", "sched_client.child", target, worker]
+        self._command = [sys.executable, "-m", "sched_client.child", target, worker, str(limits.bytes_max)]
+        self._jobs_max = limits.jobs_max
         self._target = target
         self._processes = processes
         self._slots = slots
@@ -198,6 +208,8 @@ class Pool:
                 attempt.has_neighbours = next(iter(child.attempts.values())).has_neighbours = True
             child.attempts[attempt.id] = self._waiting.popleft()
             child.is_shared = may_share
+            child.started_count += 1
+            child.is_ready = child.started_count < self._jobs_max
             attempt.child = child
             attempt.started_at = attempt.progressed_at = now()
             self._running += 1

@@ -23,7 +23,7 @@ from pydantic_core import to_json
 from .client import Client
 from .errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
 from .hooks import FAILURE_JOB
-from .pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, log
+from .pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, ProcessLimits, log
 from .supervisor import now
 from .transport import PAUSE_MIN
 
@@ -64,6 +64,7 @@ class Settings:
     queues: list[str]
     labels: dict[str, str]
     grace: float
+    limits: ProcessLimits
 
 
 class Worker:
@@ -73,7 +74,7 @@ class Worker:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._pool = Pool(settings.target, settings.name, settings.processes, settings.slots, self._on_news)
+        self._pool = Pool(settings.target, settings.name, settings.processes, settings.slots, settings.limits, self._on_news)
         self._identity: dict[str, Any] = {"worker": settings.name, "instance": os.urandom(16).hex()}
         # The jobs whose version the cluster has seen in the labels of a poll. Only these may be published.
         self._announced: dict[str, Any] | None = None
@@ -85,7 +86,7 @@ class Worker:
         self._idle = asyncio.Event()
         self._stop_at = math.inf
         self._warn_at = 0.0
-        self._has_failed = False
+        self._has_failed = self.has_got_signal = False
 
     async def run(self) -> int:
         """Runs the worker until a signal or a permanent error stops it, and returns the exit code."""
@@ -119,6 +120,10 @@ class Worker:
 
     async def _serve(self) -> None:
         self._client = Client(**self._pool.app.result()["client"])
+        self._update_identity()
+        tasks = [job["task"] for job in self._pool.jobs.values()]
+        names = ", ".join(sorted(task["name"] for task in tasks if task["action"]["queue"] in self._identity["queues"]))
+        log.info("namespace: %s; slots: %d; jobs: %s", self._client.namespace, self._settings.slots, names or "none")
         await self._poll_until_left()
 
     def _update_identity(self) -> None:
@@ -275,18 +280,20 @@ class Worker:
         except (SchedError, OSError) as error:
             log.error("%s", error)
             self._has_failed = True
-            self._drain(self._settings.grace)
+            self.drain(self._settings.grace)
 
     def _on_signal(self, number: int) -> None:
+        self.has_got_signal = True
         # Ignore a repeated SIGTERM, because one shutdown can deliver it twice: directly from systemd, and forwarded by a launcher.
         if self._is_draining and number != signal.SIGINT:
             log.info("already stopping; SIGINT stops the running jobs")
             return
         grace = 0 if self._is_draining else self._settings.grace
         log.info("stopping; running jobs have %g s", grace)
-        self._drain(grace)
+        self.drain(grace)
 
-    def _drain(self, grace: float) -> None:
+    def drain(self, grace: float) -> None:
+        """Takes no more jobs, and stops those that still run after ``grace`` seconds."""
         self._stop_at = min(self._stop_at, now() + grace)
         self._stop_for_shutdown()
         self._interrupt_poll()
