@@ -99,7 +99,7 @@ class Runner:
         self._inbox = deque[Any]()
         self._plain: Context | None = None
         self._is_stoppable = False
-        self._interrupt: Callable[[], object] = _raise_stopped
+        self._interrupt: Callable[[], object] = self._raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._handle_signals()
         # Replace the streams before the application is imported, because logging handlers keep the stream that was current when they were
@@ -165,7 +165,7 @@ class Runner:
                 elif attempt in self._tasks:
                     # Defer the cancellation until the asyncio task has begun to run, because a task that is cancelled earlier would report
                     # nothing.
-                    loop.call_soon(self._tasks[attempt].cancel)
+                    loop.call_soon(self._tasks[attempt].cancel, start)
 
         def on_readable() -> None:
             try:
@@ -213,7 +213,7 @@ class Runner:
         try:
             return loop.run_until_complete(task)
         finally:
-            self._interrupt = _raise_stopped
+            self._interrupt = self._raise_stopped
 
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
@@ -273,6 +273,14 @@ class Runner:
         except WrongArguments as error:
             raise Unfit(f"wrong arguments for {error}") from None
 
+    def _raise_stopped(self) -> None:
+        # The parent has sent the reason before the signal. Not `select`: gevent replaces it with one that a signal handler must not call.
+        os.set_blocking(self._channel, False)
+        with suppress(OSError, EOFError):
+            self._receive()
+        os.set_blocking(self._channel, True)
+        raise Stopped(*(reason for kind, _, reason in self._inbox if kind == "stop"))
+
     def _has_input(self, timeout: float) -> bool:
         return bool(select.select([self._channel], [], [], timeout)[0])
 
@@ -292,6 +300,7 @@ class Runner:
     def _send_output(self, text: str, size: int) -> None:
         # Prefer `_plain`, the context of a synchronous job, because threads started by such a job do not inherit `CURRENT`.
         if context := self._plain or CURRENT.get():
+            context._last_output = text
             self._send("output", context.attempt, [text, size])
 
     def _handle_signals(self) -> None:
@@ -323,10 +332,6 @@ class Runner:
         )
 
 
-def _raise_stopped() -> None:
-    raise Stopped
-
-
 def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[str, Any]:
     if isinstance(error, Unfit):
         return {"outcome": "unfit", "reason": _shorten(error)}
@@ -341,7 +346,10 @@ def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[
         frames = frames.tb_next
     # Ignore errors while printing, because the job may have replaced or broken standard error.
     with suppress(Exception):
-        traceback.print_exception(error.with_traceback(frames))
+        # A logger, such as Django's, may just have printed the same traceback.
+        printed = current()._last_output
+        if not ("Traceback" in printed and printed.endswith("".join(traceback.format_exception_only(error)))):
+            traceback.print_exception(error.with_traceback(frames))
     # Unlike `str(error)`, this works even if the exception's `__str__` raises.
     message = str(traceback.TracebackException(type(error), error, None))
     reason = f"{type(error).__name__}{_find_place(error, getattr(job, '__module__', None) or '')}: {message}".removesuffix(": ")

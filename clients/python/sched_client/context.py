@@ -83,6 +83,7 @@ class Context:
         self.traceparent: str | None = start.get("traceparent")
         self.worker = worker
         self._report = report
+        self._last_output = ""
         # If the attempt fails, the next one gets this as its `last_result`.
         self._result_of_failure: Any = None
 

@@ -160,6 +160,10 @@ class Signature:
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self._name = name
+        try:
+            hints = get_type_hints(function, include_extras=True)
+        except NameError as error:
+            raise TypeError(f"{name}: the type hint {error.name} is needed at run time; import it outside of TYPE_CHECKING") from error
         self._signature = inspect.signature(function)
         self._function = function
         kinds = {parameter.kind for parameter in inspect.signature(function, follow_wrapped=False).parameters.values()}
@@ -167,7 +171,6 @@ class Signature:
         self._codecs: dict[str, Codec] = {}
         self._required: list[str] = []
         self._keywords: tuple[str, Codec] | None = None
-        hints = get_type_hints(function, include_extras=True)
         self.result = self._build_codec("result", hints.get("return", Any))
         for key, parameter in self._signature.parameters.items():
             hint = hints.get(key, JsonValue)

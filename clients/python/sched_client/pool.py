@@ -232,7 +232,7 @@ class Pool:
         attempt.stopped_at = now()
         # Give the attempt's process no further jobs, because the process may have to be killed.
         attempt.child.is_shared = False
-        attempt.child.channel.write(encode_message("stop", attempt.id, None))
+        attempt.child.channel.write(encode_message("stop", attempt.id, reason))
 
     def refuse_beyond(self, prefetch: int) -> None:
         """Hands the last waiting attempts back to the cluster, so that they do not wait behind slow jobs. Keeps enough attempts to fill
