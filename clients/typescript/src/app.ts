@@ -1,5 +1,8 @@
+import type { RunDetails } from "./api.js";
 import { ClusterBackend } from "./cluster/backend.js";
+import type { Context } from "./context.js";
 import { type Duration, toMilliseconds } from "./duration.js";
+import { type EnqueueHook, type Failure, FAILURE_JOB, type Hook, Hooks } from "./hooks.js";
 import { type AnyJob, type Backend, type Handler, Job, type JobOptions } from "./job.js";
 import { checkInteger, checkOptions } from "./options.js";
 import type { Schema } from "./values.js";
@@ -31,6 +34,8 @@ export class App {
   readonly jobs = new Map<string, AnyJob>();
   /** @internal */
   backend: Backend;
+  /** @internal */
+  readonly hooks = new Hooks();
 
   constructor(name: string, options: AppOptions = {}) {
     if (!/^[\w-]+$/.test(name ?? "")) throw new RangeError(`application "${name}": expected a name of letters, digits, _ and -`);
@@ -67,6 +72,40 @@ export class App {
   ): Job<Args, Result> {
     checkOptions(name, options, ["args", "result"]);
     return new Job(this, name, options);
+  }
+
+  /**
+   * Adds a hook that gets the calls of each enqueue, and their common headers, which it may change before `next`. If it throws, that is
+   * logged, and the calls are still enqueued.
+   */
+  aroundEnqueue(hook: EnqueueHook): void {
+    this.hooks.enqueue.push(hook);
+  }
+
+  /** Adds a hook around each attempt. Its `next` rejects with what the handler throws, and its errors count as the handler's. */
+  aroundAttempt(hook: Hook<[context: Context]>): void {
+    this.hooks.attempt.push(hook);
+  }
+
+  /** Adds a hook around the worker of this process. Its `next` starts the worker, and settles when that has stopped in an orderly way. */
+  aroundProcess(hook: Hook<[]>): void {
+    this.hooks.process.push(hook);
+  }
+
+  /**
+   * Adds a hook that gets each run that has failed for good, also after a crash, a time limit or an expiry. These hooks run at least once,
+   * on any worker of the run's queue, as the job `APP.on_failure` with three tries.
+   */
+  onFailure(hook: (failure: Failure, context: Context) => unknown): void {
+    if (this.hooks.failure.push(hook) > 1) return;
+    this.job(FAILURE_JOB, { tries: 3 }, async ({ run }: { run: string }, context) => {
+      const { state, name, args, reason } = await this.request<RunDetails>("GET", `/runs/${encodeURIComponent(run)}`);
+      // Somebody may have retried the run in the meantime.
+      if (state !== "FAILED" && state !== "LOST") return;
+      const failure = { job: name?.slice(this.name.length + 1) ?? "", run, args, reason: reason ?? "" };
+      const outcomes = await Promise.allSettled(this.hooks.failure.map(async (hook) => hook(failure, context)));
+      for (const outcome of outcomes) if (outcome.status === "rejected") throw outcome.reason;
+    });
   }
 
   /** Starts a worker in this process. Define all jobs first. */

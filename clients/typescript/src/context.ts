@@ -7,6 +7,10 @@ export interface Context {
    * ends. Once the signal is aborted, the handler's result is ignored.
    */
   readonly signal: AbortSignal;
+  /** Name of the job, without that of its application. */
+  readonly job: string;
+  /** Values from the hooks around the call's enqueue. */
+  readonly headers: Readonly<Record<string, string>>;
   /** Id of the run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key for other systems. */
   readonly run: string;
   /** Number of this try, from 1. It grows only when the job fails. */
@@ -35,6 +39,14 @@ export class AttemptContext implements Context {
   get signal(): AbortSignal {
     this.hasReadSignal = true;
     return (this.#controller ??= new AbortController()).signal;
+  }
+
+  get job(): string {
+    return this.assignment.name?.replace(/^[^.]*\./, "") ?? "";
+  }
+
+  get headers(): Record<string, string> {
+    return this.assignment.headers ?? {};
   }
 
   get run(): string {

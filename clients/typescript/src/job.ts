@@ -3,6 +3,7 @@ import type { Context } from "./context.js";
 import { type Duration, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored } from "./errors.js";
 import type { Handle } from "./handle.js";
+import { around, type Headers, type Hooks } from "./hooks.js";
 import { checkOptions } from "./options.js";
 import { decode, encode, type Schema, UnfitArguments } from "./values.js";
 
@@ -93,7 +94,7 @@ export type AnyJob = Job<never, unknown>;
 /** The destination of enqueued jobs: a real cluster, or a fake queue in tests. */
 export interface Backend {
   /** Enqueues the job once for each element of `calls`. Each element is a job argument, encoded as JSON. */
-  enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]>;
+  enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions, headers?: Headers): Promise<Handle<unknown>[]>;
   handle(job: AnyJob, id: string): Handle<unknown>;
 }
 
@@ -102,6 +103,7 @@ export interface JobOwner {
   readonly name: string;
   readonly jobs: ReadonlyMap<string, AnyJob>;
   readonly backend: Backend;
+  readonly hooks: Hooks;
 }
 
 /** A function that workers run. Use `app.job` to create a job. */
@@ -134,15 +136,19 @@ export class Job<Args, Result> {
   /** Enqueues a call, and returns when a majority of the nodes has stored it. A wrong argument throws `InvalidValue`. */
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
     this.#checkCallOptions(options, [...BATCH_OPTIONS, "key", "ifExists", "maxWait"]);
-    const [handle] = await this.#app.backend.enqueue(this, [await this.encodeArgs(args)], options);
-    return handle as Handle<Result>;
+    return (await this.#send([args], [await this.encodeArgs(args)], options))[0]!;
   }
 
   /** Enqueues a call for each argument, in batches. If any argument does not match the schema, no call is enqueued. */
   async enqueueMany(list: Iterable<Args>, options: Omit<EnqueueOptions, "key" | "ifExists" | "maxWait"> = {}): Promise<Handle<Result>[]> {
     this.#checkCallOptions(options, BATCH_OPTIONS);
-    const calls = await Promise.all(Array.from(list, (args, index) => this.encodeArgs(args, `[${index}]`)));
-    return (await this.#app.backend.enqueue(this, calls, options)) as Handle<Result>[];
+    const all = [...list];
+    return this.#send(all, await Promise.all(all.map((args, index) => this.encodeArgs(args, `[${index}]`))), options);
+  }
+
+  async #send(list: Args[], encoded: (string | undefined)[], options: EnqueueOptions): Promise<Handle<Result>[]> {
+    const calls = list.map((args) => ({ job: this, args }));
+    return (await this.#app.hooks.send(calls, (headers) => this.#app.backend.enqueue(this, encoded, options, headers))) as Handle<Result>[];
   }
 
   #checkCallOptions(options: EnqueueOptions, known: readonly (keyof EnqueueOptions)[]): void {
@@ -179,7 +185,7 @@ export class Job<Args, Result> {
     const { name, options, handler } = this;
     if (!handler) throw new GiveUp(`${name} has no handler in this program`);
     const args = options.args ? await decode(`${name}: args`, received, options.args).catch(markUnfit) : received;
-    const result = await handler(args as never, context);
+    const result = await around(this.#app.hooks.attempt, [context], () => handler(args as never, context));
     if (result === undefined && !options.result) return undefined;
     try {
       return await encode(`${name}: result`, result, options.result);

@@ -18,7 +18,7 @@ const START_MS = 30_000;
 /** Ends a test whose jobs enqueue each other without end. */
 const CALLS_MAX = 100_000;
 
-export type RunOptions = Partial<Pick<Context, "run" | "tryNumber" | "attemptNumber" | "scheduledAt" | "signal" | "progress">>;
+export type RunOptions = Partial<Pick<Context, "run" | "headers" | "tryNumber" | "attemptNumber" | "scheduledAt" | "signal" | "progress">>;
 
 /** Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a cluster. Throws what the handler throws. */
 export async function runJob<Args, Result>(job: Job<Args, Result>, args: NoInfer<Args>, options: RunOptions = {}): Promise<Result> {
@@ -28,7 +28,8 @@ export async function runJob<Args, Result>(job: Job<Args, Result>, args: NoInfer
 async function runAttempt(job: AnyJob, args: string | undefined, options: RunOptions): Promise<unknown> {
   const { run = "1:1", tryNumber = 1, attemptNumber = tryNumber, scheduledAt = new Date(), signal, progress = () => {} } = options;
   const numbers = { try_number: tryNumber, attempt_number: attemptNumber, scheduled_at_ms: scheduledAt.getTime() };
-  const context = new AttemptContext({ attempt: `${run}@1.0`, run, namespace: "default", queue: job.queue, ...numbers }, progress);
+  const names = { attempt: `${run}@1.0`, run, namespace: "default", name: job.taskName, queue: job.queue };
+  const context = new AttemptContext({ ...names, ...numbers, headers: options.headers }, progress);
   if (signal) Object.defineProperty(context, "signal", { value: signal });
   return job.decodeResult(JSON.parse((await job.execute(args && JSON.parse(args), context)) ?? "null"));
 }
@@ -42,6 +43,7 @@ class FakeCall implements Handle<unknown> {
     readonly job: AnyJob,
     readonly args: string | undefined,
     readonly options: EnqueueOptions,
+    readonly headers: Context["headers"] | undefined,
   ) {}
 
   result(): Promise<unknown> {
@@ -57,7 +59,7 @@ class FakeCall implements Handle<unknown> {
     this.isWaiting = false;
     for (let tryNumber = 1; ; tryNumber++) {
       try {
-        return await runAttempt(this.job, this.args, { run: this.id, tryNumber });
+        return await runAttempt(this.job, this.args, { run: this.id, headers: this.headers, tryNumber });
       } catch (cause) {
         if (cause instanceof Snooze) throw cause;
         const isLast = cause instanceof GiveUp || tryNumber >= (this.options.tries ?? this.job.options.tries ?? 1);
@@ -80,10 +82,10 @@ export interface FakeQueue {
 export function fakeQueue(app: App): FakeQueue {
   const calls: FakeCall[] = [];
   const restore = replaceBackend(app, {
-    async enqueue(job, list, options) {
+    async enqueue(job, list, options, headers) {
       const first = calls.length;
       if (first + list.length > CALLS_MAX) throw new RangeError(`a fake queue takes at most ${CALLS_MAX} calls`);
-      for (const args of list) calls.push(new FakeCall(`1:${calls.length + 1}`, job, args, options));
+      for (const args of list) calls.push(new FakeCall(`1:${calls.length + 1}`, job, args, options, headers));
       return calls.slice(first);
     },
     handle(job, id) {

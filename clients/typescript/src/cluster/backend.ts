@@ -2,6 +2,7 @@ import type { EnqueuedCalls } from "../api.js";
 import { notNegative, toText } from "../duration.js";
 import { PartlyEnqueued } from "../errors.js";
 import type { Handle } from "../handle.js";
+import type { Headers } from "../hooks.js";
 import type { AnyJob, Backend, EnqueueOptions } from "../job.js";
 import { ClusterHandle } from "./handle.js";
 import { Transport, type TransportOptions } from "./transport.js";
@@ -35,10 +36,10 @@ export class ClusterBackend implements Backend {
     return new ClusterHandle(this.transport, job, id);
   }
 
-  async enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]> {
+  async enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions, headers?: Headers): Promise<Handle<unknown>[]> {
     const handles: Handle<unknown>[] = [];
     try {
-      for (const body of encodeBatches(encodeOptions(job, options), calls)) {
+      for (const body of encodeBatches(encodeOptions(job, options, { headers }), calls)) {
         const request = { method: "POST", path: this.transport.inNamespace("/calls"), body };
         const tryMs = body.length >= LARGE_BYTES_MIN ? LARGE_TRY_MS : undefined;
         const { runs } = await this.transport.call<EnqueuedCalls>(request, { tryMs });
@@ -53,8 +54,10 @@ export class ClusterBackend implements Backend {
 }
 
 /** Returns a call without its argument, as JSON. */
-function encodeOptions(job: AnyJob, { delay, expires, key, ifExists, maxWait, groupKey, at, ...others }: EnqueueOptions): string {
+function encodeOptions(job: AnyJob, options: EnqueueOptions, fields: object): string {
+  const { delay, expires, key, ifExists, maxWait, groupKey, at, ...others } = options;
   return JSON.stringify({
+    ...fields,
     ...others,
     job: job.taskName,
     at: at?.toISOString(),

@@ -9,6 +9,7 @@ import type { TransportOptions } from "../cluster/transport.js";
 import type { AttemptContext } from "../context.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { Refused, SchedError } from "../errors.js";
+import { around, FAILURE_JOB } from "../hooks.js";
 import type { JobOwner } from "../job.js";
 import { checkInteger, checkOptions } from "../options.js";
 import { describeSchema } from "../values.js";
@@ -60,11 +61,12 @@ export class Worker {
   readonly #slots: number;
   readonly #mayExit: boolean;
   readonly #shared = new SharedState();
-  readonly #thread: Thread;
   readonly #running = new Map<string, RunningAttempt>();
   readonly #turnHook = createTurnHook((scope) => (this.#shared.activeTicket = scope?.ticket ?? 0));
   /** The time at which each job last got a slot. */
   readonly #lastTurns = new Map<string | null | undefined, number>();
+  #thread: Thread | undefined;
+  #isStopping = false;
   #offers: Offer[] = [];
   #returned: RunningAttempt[] = [];
 
@@ -75,41 +77,43 @@ export class Worker {
     this.#app = app;
     this.#slots = session.slots;
     this.#mayExit = session.onStuck !== "abandon";
-    this.#shared.responsiveAt = now();
-    watchProcess();
-    // Pass an empty `execArgv`, because the session thread does not need the application's module loaders.
-    this.#thread = new Thread(join(__dirname, "session.js"), { workerData: session, execArgv: [] });
-    this.done = this.#run(options.handleSignals ?? true);
+    this.done = around(app.hooks.process, [], () => this.#run(session, options.handleSignals ?? true));
   }
 
   /** Takes no more runs, waits for the running handlers, and delivers their results. Returns `done`. */
   stop(): Promise<void> {
+    this.#isStopping = true;
     this.#send({ kind: "drain" });
     return this.done;
   }
 
-  async #run(handleSignals: boolean): Promise<void> {
+  async #run(session: SessionOptions, handleSignals: boolean): Promise<void> {
+    if (this.#isStopping) return;
+    this.#shared.responsiveAt = now();
+    watchProcess();
+    // Pass an empty `execArgv`, because the session thread does not need the application's module loaders.
+    const thread = (this.#thread = new Thread(join(__dirname, "session.js"), { workerData: session, execArgv: [] }));
     const releaseSignals = handleSignals ? stopOnSignals(() => void this.stop()) : undefined;
     const reportExit = (code: number) => this.#reportExit(code);
     process.on("exit", reportExit);
     const pulse = setInterval(() => (this.#shared.responsiveAt = now()), PULSE_MS);
     try {
-      await this.#receiveUntilClosed();
+      await this.#receiveUntilClosed(thread);
     } finally {
       clearInterval(pulse);
       this.#offers = [];
       this.#turnHook.disable();
       process.off("exit", reportExit);
       for (const running of this.#running.values()) running.stop("the worker has stopped");
-      await this.#thread.terminate();
+      await thread.terminate();
       releaseSignals?.();
     }
   }
 
-  #receiveUntilClosed(): Promise<void> {
+  #receiveUntilClosed(thread: Thread): Promise<void> {
     return new Promise((resolve, reject) => {
-      this.#thread.on("error", reject).on("exit", () => reject(new SchedError("the thread of the worker has ended")));
-      this.#thread.on("message", (message: FromSession) => {
+      thread.on("error", reject).on("exit", () => reject(new SchedError("the thread of the worker has ended")));
+      thread.on("message", (message: FromSession) => {
         switch (message.kind) {
           case "offer":
             this.#offers = this.#offers.filter(({ ticket }) => this.#shared.isOpen(ticket)).concat(message.offers);
@@ -125,7 +129,7 @@ export class Worker {
     });
   }
 
-  readonly #send = (message: ToSession): void => this.#thread.postMessage(message);
+  readonly #send = (message: ToSession): void => this.#thread?.postMessage(message);
 
   /**
    * Reports all attempts while the process exits. If a handler has called `process.exit`, only that handler's attempt is reported as
@@ -227,7 +231,7 @@ function readOptions(app: JobOwner, options: WorkerOptions): Omit<SessionOptions
     version: createHash("sha256").update(JSON.stringify(definitions)).digest("hex").slice(0, 16),
     jobs: jobs.map((job) => job.toTask()),
     name: options.name ?? `${hostname()}-${randomBytes(4).toString("hex")}`,
-    queues: [...new Set(options.queues ?? jobs.map((job) => job.queue))],
+    queues: [...new Set(options.queues ?? jobs.filter((job) => job.name !== FAILURE_JOB).map((job) => job.queue))],
     labels,
     slots: checkInteger("slots", slots, 1, 1000),
     prefetch: prefetch === undefined ? undefined : checkInteger("prefetch", prefetch, 0, 1000),
