@@ -22,6 +22,21 @@ export class Snooze extends SchedError {
   }
 }
 
+/** A handler throws this to fail its try, and to start the next one after `delay`. The failure shows `cause` as its reason. */
+export class Retry extends SchedError {
+  readonly delayMs: number;
+
+  constructor(delay: Duration, cause?: unknown) {
+    super(typeof cause === "string" ? cause : "", { cause });
+    this.delayMs = toMilliseconds("delay", notNegative(delay));
+  }
+
+  /** @internal Returns the error that explains a failed try. */
+  static causeOf(error: unknown): unknown {
+    return error instanceof Retry && error.cause instanceof Error ? error.cause : error;
+  }
+}
+
 /** The value of `signal.reason` when the worker stops a handler. */
 export class Stopped extends SchedError {}
 

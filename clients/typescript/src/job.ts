@@ -1,7 +1,7 @@
 import type { TaskDocument } from "./api.js";
 import type { Context } from "./context.js";
 import { type Duration, toText } from "./duration.js";
-import { GiveUp, InvalidValue, ResultNotStored } from "./errors.js";
+import { GiveUp, InvalidValue, ResultNotStored, Retry } from "./errors.js";
 import type { Handle } from "./handle.js";
 import { around, type Headers, type Hooks } from "./hooks.js";
 import { checkOptions } from "./options.js";
@@ -25,6 +25,8 @@ export interface JobOptions {
   tries?: number;
   /** Delay before the second try. Further delays grow. */
   retryDelay?: Duration;
+  /** Classes of the errors that get another try; by default all. A time limit, a crash and `Retry` always get one. */
+  retryOn?: readonly (abstract new (...args: never[]) => unknown)[];
   /** Maximum duration of an attempt. An attempt that takes longer fails. */
   timeLimit?: Duration;
   /** An attempt fails if it reports no progress for this long. */
@@ -121,7 +123,8 @@ export class Job<Args, Result> {
   /** @internal */
   constructor(app: JobOwner, name: string, options: JobOptions, handler?: Handler<never, unknown>) {
     if (!/^[\w.-]+$/.test(name)) throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
-    checkOptions(name, options, ["args", "result", "queue", "cron", "every", "tz", ...POLICY_OPTIONS]);
+    checkOptions(name, options, ["args", "result", "queue", "cron", "every", "tz", "retryOn", ...POLICY_OPTIONS]);
+    if (options.retryOn && !options.retryOn.every?.((type) => type?.prototype)) throw new TypeError(`${name}: retryOn: expected [CLASS]`);
     for (const part of ["args", "result"] as const) {
       if (options[part] && !options[part]["~standard"]) throw new TypeError(`${name}: ${part}: expected a schema, such as z.object({…})`);
     }
@@ -195,6 +198,11 @@ export class Job<Args, Result> {
       console.error(`sched: ${NOT_STORED}:`, reason);
       return JSON.stringify({ [UNSTORED]: reason });
     }
+  }
+
+  /** @internal Whether the job may get another try after its handler has thrown this. */
+  mayRetry(error: unknown): boolean {
+    return error instanceof Retry || (!(error instanceof GiveUp) && (this.options.retryOn?.some((type) => error instanceof type) ?? true));
   }
 
   /** @internal */

@@ -9,7 +9,7 @@ import type { App } from "./app.js";
 import { ClusterBackend } from "./cluster/backend.js";
 import { readAdminToken } from "./cluster/credentials.js";
 import { AttemptContext, type Context } from "./context.js";
-import { GiveUp, JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
+import { JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
 import type { Handle } from "./handle.js";
 import type { AnyJob, Backend, EnqueueOptions, Job } from "./job.js";
 
@@ -62,7 +62,7 @@ class FakeCall implements Handle<unknown> {
         return await runAttempt(this.job, this.args, { run: this.id, headers: this.headers, tryNumber });
       } catch (cause) {
         if (cause instanceof Snooze) throw cause;
-        const isLast = cause instanceof GiveUp || tryNumber >= (this.options.tries ?? this.job.options.tries ?? 1);
+        const isLast = !this.job.mayRetry(cause) || tryNumber >= (this.options.tries ?? this.job.options.tries ?? 1);
         if (isLast) throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
       }
     }

@@ -7,7 +7,8 @@ import { inspect } from "node:util";
 import { type Assignment, isExclusive } from "../api.js";
 import { AttemptContext } from "../context.js";
 import { now } from "../duration.js";
-import { GiveUp, Snooze, Stopped } from "../errors.js";
+import { Retry, Snooze, Stopped } from "../errors.js";
+import type { AnyJob } from "../job.js";
 import { UnfitArguments } from "../values.js";
 import { Children } from "./children.js";
 import { isGarbage } from "./garbage.js";
@@ -56,7 +57,7 @@ export class RunningAttempt implements Scope {
   }
 
   /** Runs the handler, and fills in `ending`. The caller must make this attempt the current scope, with `scopes.run`. */
-  async run(execute: (context: AttemptContext) => Promise<string | undefined>): Promise<void> {
+  async run(job: AnyJob | undefined, execute: (context: AttemptContext) => Promise<string | undefined>): Promise<void> {
     try {
       this.#handler = execute(this.context);
       this.ending.result = await new Promise<string | undefined>((resolve, reject) => {
@@ -65,7 +66,10 @@ export class RunningAttempt implements Scope {
       });
     } catch (error) {
       Object.assign(this.ending, describeError(error));
-      if (this.ending.outcome === "failed" && !this.#isStopped) this.#printFailure(error);
+      if (this.ending.outcome === "failed" && !this.#isStopped) {
+        this.ending.retry = job?.mayRetry(error);
+        this.#printFailure(Retry.causeOf(error));
+      }
     }
     if (this.#isStopped) this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
     // Kill the child processes only if the attempt was stopped, or if an exclusive attempt failed. After an ordinary failure they keep
@@ -157,8 +161,10 @@ export function formatError(error: unknown): string {
 function describeError(error: unknown): Omit<Ending, "attempt"> {
   if (error instanceof Snooze) return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
   if (error instanceof UnfitArguments) return { outcome: "unfit", reason: shorten(String(error)) };
+  const delay = error instanceof Retry ? `${error.delayMs}ms` : undefined;
+  error = Retry.causeOf(error);
   const reason = error instanceof Error ? `${describeCause(error)}: ${error.message}` : `thrown ${typeof error}: ${inspect(error)}`;
-  return { outcome: "failed", retry: error instanceof GiveUp ? false : undefined, reason: shorten(reason) };
+  return { outcome: "failed", delay, reason: shorten(reason) };
 }
 
 /**

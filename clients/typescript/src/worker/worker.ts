@@ -10,7 +10,7 @@ import type { AttemptContext } from "../context.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { Refused, SchedError } from "../errors.js";
 import { around, FAILURE_JOB } from "../hooks.js";
-import type { JobOwner } from "../job.js";
+import type { AnyJob, JobOwner } from "../job.js";
 import { checkInteger, checkOptions } from "../options.js";
 import { describeSchema } from "../values.js";
 import { formatError, RunningAttempt } from "./running.js";
@@ -185,7 +185,8 @@ export class Worker {
     // time limit or a progress timeout.
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
     this.#shared.activeTicket = ticket;
-    await scopes.run(running, () => running.run((context) => this.#execute(context)));
+    const job = assignment.name?.startsWith(`${this.#app.name}.`) ? this.#app.jobs.get(running.context.job) : undefined;
+    await scopes.run(running, () => running.run(job, (context) => this.#execute(job, context)));
     // Exit if the process has run out of file descriptors, because every further job would fail too. Any earlier job may have leaked the
     // descriptors.
     if (running.ending.outcome === "failed" && this.#mayExit && isOutOfFiles()) {
@@ -197,9 +198,8 @@ export class Worker {
     if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
   }
 
-  #execute(context: AttemptContext): Promise<string | undefined> {
+  #execute(job: AnyJob | undefined, context: AttemptContext): Promise<string | undefined> {
     const { name, payload, payload_base64: encoded } = context.assignment;
-    const job = this.#app.jobs.get(name?.slice(this.#app.name.length + 1) ?? "");
     if (!job) throw new SchedError(`worker ${this.name} has not published the job "${name}"`);
     // The node sends JSON as Base64 if some parsers would reject it, for example because of its depth.
     return job.execute(encoded ? JSON.parse(Buffer.from(encoded, "base64").toString()) : payload, context);
