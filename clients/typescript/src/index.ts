@@ -4,6 +4,7 @@ export type { Duration } from "./duration.js";
 export * from "./errors.js";
 export type { Handle } from "./handle.js";
 export type { EnqueueHook, Failure, Headers, Hook } from "./hooks.js";
+export { useOpenTelemetry, useSentry } from "./integrations.js";
 export type { EnqueueOptions, Handler, Job, JobOptions } from "./job.js";
 export type { components, paths } from "./openapi.js";
 export type { Schema } from "./values.js";
