@@ -113,12 +113,19 @@ export class App {
     return new Worker(this, this.#cluster().options, options);
   }
 
-  /** Calls any route of the HTTP API below `/v1`, with the same failover as `enqueue`. */
+  /**
+   * Calls any route of the HTTP API below `/v1`, with the same failover as `enqueue`. The name of a task in the path is looked up in the
+   * application's namespace, unless the path names another.
+   */
   async request<Answer = unknown>(method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE", path: string, body?: unknown): Promise<Answer> {
     if (!/^\/[!-~]*$/.test(path)) throw new RangeError(`path "${path}": expected an encoded path, such as /tasks/7`);
-    const wait = new URLSearchParams(path.split("?")[1]).get("wait");
+    const [{ transport }, query] = [this.#cluster(), new URLSearchParams(path.split("?")[1])];
+    if (path.startsWith("/tasks/") && !query.has("namespace")) {
+      path += `${path.includes("?") ? "&" : "?"}namespace=${encodeURIComponent(transport.namespace)}`;
+    }
+    const wait = query.get("wait");
     const waitMs = wait && method === "GET" ? toMilliseconds("wait", wait) : undefined;
-    return this.#cluster().transport.call({ method, path, body: JSON.stringify(body) }, { waitMs });
+    return transport.call({ method, path, body: JSON.stringify(body) }, { waitMs });
   }
 
   #cluster(): ClusterBackend {

@@ -3,6 +3,16 @@
 
 import type { Duration } from "./duration.js";
 
+/** The state of a call at one moment. */
+export interface Status {
+  state: "PENDING" | "ASSIGNED" | "RUNNING" | "LOST" | "FINISHED" | "FAILED" | "TERMINATED";
+  /** The percentage that the running attempt has last reported, together with `message`. */
+  progress: number | null;
+  message: string;
+  /** Why the call has failed, or waits for another attempt. */
+  reason: string;
+}
+
 /** An enqueued call of a job. */
 export interface Handle<Result> {
   /** Id of the call's run, such as `42:7`. Pass it to `job.handle(id)` to get a handle again later. */
@@ -12,6 +22,8 @@ export interface Handle<Result> {
    * or `ResultTimeout`.
    */
   result(options?: { timeout?: Duration }): Promise<Result>;
+  /** Returns the call's state and progress, without waiting. */
+  status(): Promise<Status>;
   /**
    * Cancels the call. A waiting call never starts, and a running handler has its `signal` aborted. A call that has already ended keeps its
    * result.

@@ -1,6 +1,6 @@
 import type { TaskDocument } from "./api.js";
 import type { Context } from "./context.js";
-import { type Duration, toText } from "./duration.js";
+import { type Duration, notNegative, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored, Retry } from "./errors.js";
 import type { Handle } from "./handle.js";
 import { around, type Headers, type Hooks } from "./hooks.js";
@@ -10,6 +10,8 @@ import { decode, encode, type Schema, UnfitArguments } from "./values.js";
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
 const NOT_STORED = "the job has finished, but its result is not stored";
+/** Tries that an occurrence of a schedule has for its enqueue. */
+const SCHEDULE_TRIES = 10;
 
 export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;
 
@@ -79,6 +81,7 @@ export interface EnqueueOptions {
 }
 
 const BATCH_OPTIONS = ["delay", "at", "priority", "expires", "queue", "tries", "groupKey"] as const;
+const CALL_OPTIONS = [...BATCH_OPTIONS, "key", "ifExists", "maxWait"] as const;
 const POLICY_OPTIONS = [
   "tries",
   "retryDelay",
@@ -97,7 +100,12 @@ export type AnyJob = Job<never, unknown>;
 export interface Backend {
   /** Enqueues the job once for each element of `calls`. Each element is a job argument, encoded as JSON. */
   enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions, headers?: Headers): Promise<Handle<unknown>[]>;
+  /** Enqueues calls that are already encoded, with one request. Returns their runs. */
+  send(calls: string[]): Promise<string[]>;
   handle(job: AnyJob, id: string): Handle<unknown>;
+  find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined>;
+  /** Creates or replaces the task with this name. Without a document, dequeues the task if it exists. */
+  putTask(name: string, task?: TaskDocument): Promise<void>;
 }
 
 /** The part of an `App` that its jobs and workers use. */
@@ -138,7 +146,7 @@ export class Job<Args, Result> {
 
   /** Enqueues a call, and returns when a majority of the nodes has stored it. A wrong argument throws `InvalidValue`. */
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
-    this.#checkCallOptions(options, [...BATCH_OPTIONS, "key", "ifExists", "maxWait"]);
+    this.#checkCallOptions(options, CALL_OPTIONS);
     return (await this.#send([args], [await this.encodeArgs(args)], options))[0]!;
   }
 
@@ -147,6 +155,22 @@ export class Job<Args, Result> {
     this.#checkCallOptions(options, BATCH_OPTIONS);
     const all = [...list];
     return this.#send(all, await Promise.all(all.map((args, index) => this.encodeArgs(args, `[${index}]`))), options);
+  }
+
+  /** Returns a call without enqueuing it, for an outbox or a schedule. Those check its argument. */
+  prepare(args: Args, options: EnqueueOptions = {}): Call {
+    this.#checkCallOptions(options, CALL_OPTIONS);
+    return new Call(this.#app, this, args, options);
+  }
+
+  /** Removes a schedule that `call.schedule` has made, if it exists. */
+  unschedule(name: string): Promise<void> {
+    return this.#app.backend.putTask(`${this.#app.name}/${this.name}/${name}`);
+  }
+
+  /** Returns the handle for the newest call with this key, if the cluster has such a call. */
+  find(key: string): Promise<Handle<Result> | undefined> {
+    return this.#app.backend.find(this, key) as Promise<Handle<Result> | undefined>;
   }
 
   async #send(list: Args[], encoded: (string | undefined)[], options: EnqueueOptions): Promise<Handle<Result>[]> {
@@ -224,6 +248,60 @@ export class Job<Args, Result> {
       },
     };
   }
+}
+
+/** A call that is not enqueued yet. Use `job.prepare` to create one. */
+export class Call {
+  readonly #app: JobOwner;
+
+  /** @internal */
+  constructor(
+    app: JobOwner,
+    readonly job: AnyJob,
+    readonly args: unknown,
+    readonly options: EnqueueOptions,
+  ) {
+    this.#app = app;
+  }
+
+  /**
+   * Creates or replaces the job's schedule with this name, which enqueues the call at each occurrence. It is the task `APP/JOB/NAME`, so
+   * the call can have up to 64 KiB.
+   */
+  async schedule(name: string, times: Pick<JobOptions, "cron" | "tz" | "every">): Promise<void> {
+    const { job, args, options } = this;
+    checkOptions(job.name, times, ["cron", "tz", "every"]);
+    if (!times.cron === !times.every) throw new TypeError(`${job.name}: expected either cron, with an optional tz, or every`);
+    await this.#app.backend.putTask(`${this.#app.name}/${job.name}/${name}`, {
+      schedule: { ...times, every: toText(times.every) },
+      // As a text, the argument keeps the order of its keys.
+      action: { queue: options.queue ?? job.queue, payload: { call: encodeCall(job, await job.encodeArgs(args), options, {}) } },
+      policy: { require: { app: this.#app.name }, tries: SCHEDULE_TRIES },
+    });
+  }
+}
+
+/** Returns a call as JSON. `fields` are further fields of the HTTP API. */
+export function encodeCall(job: AnyJob, args: string | undefined, options: EnqueueOptions, fields: object): string {
+  const head = encodeOptions(job, options, fields);
+  return args === undefined ? head : `${head.slice(0, -1)},"args":${args}}`;
+}
+
+/** Returns a call without its argument, as JSON. */
+export function encodeOptions(job: AnyJob, options: EnqueueOptions, fields: object): string {
+  const { delay, expires, key, ifExists, maxWait, groupKey, at, ...others } = options;
+  return JSON.stringify({
+    ...fields,
+    ...others,
+    job: job.taskName,
+    at: at?.toISOString(),
+    delay: toText(delay && notNegative(delay)),
+    expires: typeof expires === "object" ? expires.toISOString() : toText(expires),
+    key: key?.toString(),
+    if_exists: ifExists,
+    max_wait: toText(maxWait),
+    group_key: groupKey?.toString(),
+  });
 }
 
 /** Turns `InvalidValue` into `UnfitArguments`. Any other error that the schema throws is an ordinary failure. */

@@ -5,12 +5,13 @@ import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import type { TaskDocument } from "./api.js";
 import type { App } from "./app.js";
 import { ClusterBackend } from "./cluster/backend.js";
 import { readAdminToken } from "./cluster/credentials.js";
 import { AttemptContext, type Context } from "./context.js";
 import { JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
-import type { Handle } from "./handle.js";
+import type { Handle, Status } from "./handle.js";
 import type { AnyJob, Backend, EnqueueOptions, Job } from "./job.js";
 
 /** Enough for a node to start on a busy machine. */
@@ -35,7 +36,7 @@ async function runAttempt(job: AnyJob, args: string | undefined, options: RunOpt
 }
 
 class FakeCall implements Handle<unknown> {
-  isWaiting = true;
+  state: Status["state"] = "PENDING";
   #result: Promise<unknown> | undefined;
 
   constructor(
@@ -50,17 +51,28 @@ class FakeCall implements Handle<unknown> {
     return (this.#result ??= this.#run());
   }
 
+  get isWaiting(): boolean {
+    return this.state === "PENDING";
+  }
+
+  async status(): Promise<Status> {
+    return { state: this.state, progress: null, message: "", reason: "" };
+  }
+
   async cancel(): Promise<void> {
-    this.isWaiting = false;
+    if (this.isWaiting) this.state = "TERMINATED";
   }
 
   async #run(): Promise<unknown> {
     if (!this.isWaiting) throw new JobCancelled(`${this.job.name} was cancelled`);
-    this.isWaiting = false;
     for (let tryNumber = 1; ; tryNumber++) {
       try {
-        return await runAttempt(this.job, this.args, { run: this.id, headers: this.headers, tryNumber });
+        this.state = "RUNNING";
+        const result = await runAttempt(this.job, this.args, { run: this.id, headers: this.headers, tryNumber });
+        this.state = "FINISHED";
+        return result;
       } catch (cause) {
+        this.state = "FAILED";
         if (cause instanceof Snooze) throw cause;
         const isLast = !this.job.mayRetry(cause) || tryNumber >= (this.options.tries ?? this.job.options.tries ?? 1);
         if (isLast) throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
@@ -74,6 +86,8 @@ export interface FakeQueue {
   enqueued(job: AnyJob): ({ args: unknown } & EnqueueOptions)[];
   /** Runs the waiting calls in order, with all their tries, and also those that they enqueue. Throws the first `JobFailed` or `Snooze`. */
   runAll(): Promise<void>;
+  /** The task documents of the schedules, by `APP/JOB/NAME`. */
+  schedules: ReadonlyMap<string, TaskDocument>;
   /** Connects the application as before. */
   restore(): void;
 }
@@ -81,6 +95,7 @@ export interface FakeQueue {
 /** Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys and rates have no effect. */
 export function fakeQueue(app: App): FakeQueue {
   const calls: FakeCall[] = [];
+  const schedules = new Map<string, TaskDocument>();
   const restore = replaceBackend(app, {
     async enqueue(job, list, options, headers) {
       const first = calls.length;
@@ -88,6 +103,17 @@ export function fakeQueue(app: App): FakeQueue {
       for (const args of list) calls.push(new FakeCall(`1:${calls.length + 1}`, job, args, options, headers));
       return calls.slice(first);
     },
+    async send(documents) {
+      return documents.map((document) => {
+        const { job, args, headers, key, tries } = JSON.parse(document);
+        const [id, name] = [`1:${calls.length + 1}`, job.slice(app.name.length + 1)];
+        const options = { ...(key && { key }), ...(tries && { tries }) };
+        calls.push(new FakeCall(id, app.jobs.get(name) ?? app.declare(name), JSON.stringify(args), options, headers));
+        return id;
+      });
+    },
+    find: async (job, key) => calls.findLast((call) => call.job.name === job.name && call.options.key === key),
+    putTask: async (name, task) => void (task ? schedules.set(name, task) : schedules.delete(name)),
     handle(job, id) {
       const call = calls.find((call) => call.id === id && call.job.name === job.name);
       if (!call) throw new RangeError(`the fake queue has no call ${id} of ${job.name}`);
@@ -102,6 +128,7 @@ export function fakeQueue(app: App): FakeQueue {
     async runAll() {
       for (const call of calls) if (call.isWaiting && call.job.handler) await call.result();
     },
+    schedules,
     restore,
   };
 }

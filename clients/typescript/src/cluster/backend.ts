@@ -1,9 +1,8 @@
-import type { EnqueuedCalls } from "../api.js";
-import { notNegative, toText } from "../duration.js";
-import { PartlyEnqueued } from "../errors.js";
+import type { EnqueuedCalls, TaskDocument } from "../api.js";
+import { PartlyEnqueued, Refused } from "../errors.js";
 import type { Handle } from "../handle.js";
 import type { Headers } from "../hooks.js";
-import type { AnyJob, Backend, EnqueueOptions } from "../job.js";
+import { type AnyJob, type Backend, encodeOptions, type EnqueueOptions } from "../job.js";
 import { ClusterHandle } from "./handle.js";
 import { Transport, type TransportOptions } from "./transport.js";
 
@@ -40,10 +39,7 @@ export class ClusterBackend implements Backend {
     const handles: Handle<unknown>[] = [];
     try {
       for (const body of encodeBatches(encodeOptions(job, options, { headers }), calls)) {
-        const request = { method: "POST", path: this.transport.inNamespace("/calls"), body };
-        const tryMs = body.length >= LARGE_BYTES_MIN ? LARGE_TRY_MS : undefined;
-        const { runs } = await this.transport.call<EnqueuedCalls>(request, { tryMs });
-        handles.push(...runs.map((id) => this.handle(job, id)));
+        handles.push(...(await this.#post(body)).map((id) => this.handle(job, id)));
       }
     } catch (error) {
       const known = calls.map((_, index) => handles[index]);
@@ -51,23 +47,31 @@ export class ClusterBackend implements Backend {
     }
     return handles;
   }
+
+  send(calls: string[]): Promise<string[]> {
+    return this.#post(`[${calls.join()}]`);
+  }
+
+  async #post(body: string | Buffer): Promise<string[]> {
+    const tryMs = body.length >= LARGE_BYTES_MIN ? LARGE_TRY_MS : undefined;
+    return (await this.transport.call<EnqueuedCalls>({ method: "POST", path: this.transport.inNamespace("/calls"), body }, { tryMs })).runs;
+  }
+
+  async find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined> {
+    const path = this.transport.inNamespace("/runs", { task: job.taskName, key, limit: "1" });
+    const page = await this.transport.call<{ runs: { run: string }[] }>({ method: "GET", path }).catch(ignoreNotFound);
+    return page?.runs[0] && this.handle(job, page.runs[0].run);
+  }
+
+  async putTask(name: string, task?: TaskDocument): Promise<void> {
+    const path = this.transport.inNamespace(`/tasks/${encodeURIComponent(name)}`);
+    if (task) await this.transport.call({ method: "PUT", path, body: JSON.stringify(task) });
+    else await this.transport.call({ method: "DELETE", path }).catch(ignoreNotFound);
+  }
 }
 
-/** Returns a call without its argument, as JSON. */
-function encodeOptions(job: AnyJob, options: EnqueueOptions, fields: object): string {
-  const { delay, expires, key, ifExists, maxWait, groupKey, at, ...others } = options;
-  return JSON.stringify({
-    ...fields,
-    ...others,
-    job: job.taskName,
-    at: at?.toISOString(),
-    delay: toText(delay && notNegative(delay)),
-    expires: typeof expires === "object" ? expires.toISOString() : toText(expires),
-    key: key?.toString(),
-    if_exists: ifExists,
-    max_wait: toText(maxWait),
-    group_key: groupKey?.toString(),
-  });
+function ignoreNotFound(error: unknown): undefined {
+  if (!(error instanceof Refused && error.problem.status === 404)) throw error;
 }
 
 /** Returns the bodies of the requests that carry the calls. `head` is a call without its argument. */

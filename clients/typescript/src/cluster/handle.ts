@@ -2,7 +2,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { RunDetails } from "../api.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "../errors.js";
-import type { Handle } from "../handle.js";
+import type { Handle, Status } from "../handle.js";
 import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
 import type { Transport } from "./transport.js";
@@ -62,6 +62,11 @@ export class ClusterHandle implements Handle<unknown> {
     const run = await this.#transport.call<RunDetails>({ method: "GET", path: `/runs/${this.id}?wait=${waitMs ?? 0}ms` }, { waitMs });
     if (run.name === this.#job.taskName) return run;
     throw new Refused({ status: 404, code: "not_found", title: "Not Found", detail: `run ${this.id} is not a call of ${this.#job.name}` });
+  }
+
+  async status(): Promise<Status> {
+    const { state, progress, reason } = await this.#read();
+    return { state: state as Status["state"], progress: progress?.percent ?? null, message: progress?.message ?? "", reason: reason ?? "" };
   }
 
   async cancel(): Promise<void> {

@@ -199,10 +199,18 @@ export class Worker {
   }
 
   #execute(job: AnyJob | undefined, context: AttemptContext): Promise<string | undefined> {
-    const { name, payload, payload_base64: encoded } = context.assignment;
-    if (!job) throw new SchedError(`worker ${this.name} has not published the job "${name}"`);
+    if (!job) return this.#enqueueOccurrence(context);
+    const { payload, payload_base64: encoded } = context.assignment;
     // The node sends JSON as Base64 if some parsers would reject it, for example because of its depth.
     return job.execute(encoded ? JSON.parse(Buffer.from(encoded, "base64").toString()) : payload, context);
+  }
+
+  /** Enqueues the call of a schedule. The task's name selects the job, because a token can be limited to certain names. */
+  async #enqueueOccurrence({ assignment: { name, payload }, run }: AttemptContext): Promise<undefined> {
+    const [app, job, schedule] = name?.split("/") ?? [];
+    if (app !== this.#app.name || !schedule) throw new SchedError(`the task is neither a job nor a schedule of ${this.#app.name}`);
+    const call = { ...JSON.parse((payload as { call: string }).call), job: `${app}.${job}`, request_id: `outbox:run-${run}` };
+    console.log("enqueued", ...(await this.#app.backend.send([JSON.stringify(call)])));
   }
 }
 
