@@ -5,6 +5,7 @@ import { type Duration, toMilliseconds } from "./duration.js";
 import { type EnqueueHook, type Failure, FAILURE_JOB, type Hook, Hooks } from "./hooks.js";
 import { type AnyJob, type Backend, type Handler, Job, type JobOptions } from "./job.js";
 import { checkInteger, checkOptions } from "./options.js";
+import { AGE_MS_MAX, Outbox, type Pool } from "./outbox.js";
 import type { Schema } from "./values.js";
 import { Worker, type WorkerOptions } from "./worker/worker.js";
 
@@ -106,6 +107,18 @@ export class App {
       const outcomes = await Promise.allSettled(this.hooks.failure.map(async (hook) => hook(failure, context)));
       for (const outcome of outcomes) if (outcome.status === "rejected") throw outcome.reason;
     });
+  }
+
+  /** Returns the application's outbox in the database of `pool`. Workers relay it, so create it in a module that they import. */
+  outbox(pool: Pool): Outbox {
+    const outbox = new Outbox(this, pool);
+    this.job("outbox", { every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } }, () => outbox.check());
+    this.aroundProcess((next) => {
+      const stop = new AbortController();
+      void outbox.relay(stop.signal);
+      return next().finally(() => stop.abort());
+    });
+    return outbox;
   }
 
   /** Starts a worker in this process. Define all jobs first. */

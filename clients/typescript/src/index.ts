@@ -7,5 +7,6 @@ export type { EnqueueHook, Failure, Headers, Hook } from "./hooks.js";
 export { useOpenTelemetry, useSentry } from "./integrations.js";
 export type { Call, EnqueueOptions, Handler, Job, JobOptions } from "./job.js";
 export type { components, paths } from "./openapi.js";
+export type { Outbox } from "./outbox.js";
 export type { Schema } from "./values.js";
 export type { Worker, WorkerOptions } from "./worker/worker.js";

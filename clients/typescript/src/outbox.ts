@@ -1,0 +1,137 @@
+// A transactional outbox for PostgreSQL. A call becomes a row in the application's own transaction, and a relay in each worker moves the
+// committed rows to the cluster. Each row has a request id, so it becomes one run however often it is sent within 24 hours.
+//
+// The relay keeps no cursor, because a lower id can commit later. It uses neither LISTEN nor locks that outlast a transaction, so that
+// connection poolers work.
+
+import { randomBytes } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Duration, notNegative, now, toMilliseconds } from "./duration.js";
+import { Refused, SchedError } from "./errors.js";
+import { type Call, encodeCall, type EnqueueOptions, type JobOwner } from "./job.js";
+
+/** Interval between two looks at an empty table, and the pause after an error. */
+const POLL_INTERVAL_MS = 40;
+const ERROR_PAUSE_MS = 1000;
+/** A row is overdue after this time. PostgreSQL also waits this long for a relay that holds locks and has gone silent. */
+export const AGE_MS_MAX = 60_000;
+/** The statuses with which the cluster refuses a call for good. Others concern the token, the quota or the cluster, and so all rows. */
+const FINAL_STATUSES = [400, 404, 409, 413, 422];
+const WAITING = "FROM sched_outbox WHERE app = $1 AND error IS NULL ORDER BY id";
+/** Locks the oldest 250 rows, and returns those that begin within the first MiB. */
+const BATCH = `WITH locked AS (SELECT id, document, octet_length(document) AS size ${WAITING} LIMIT 250 FOR UPDATE SKIP LOCKED)
+  SELECT id, document FROM (SELECT *, sum(size) OVER (ORDER BY id) - size AS start FROM locked) AS sized WHERE start < 1048576 ORDER BY id`;
+
+/** A client of node-postgres, or a wrapper around the transaction of another library. */
+export interface Queryable {
+  query(text: string, values?: unknown[]): Promise<any>;
+}
+
+type Listeners = Record<"on" | "off", (event: "error", listener: () => void) => unknown>;
+
+/** A pool of node-postgres. */
+export interface Pool extends Queryable, Listeners {
+  connect(): Promise<Queryable & Listeners & { release(destroy?: boolean): void }>;
+}
+
+/** A lost connection also fails the next query. Without a listener, it would end the process. */
+const ignoreError = () => {};
+
+/** Use `app.outbox` to create the outbox of an application. */
+export class Outbox {
+  /** The statement for your migration. `created_at` counts seconds since 1970. */
+  readonly schema = `CREATE TABLE IF NOT EXISTS sched_outbox (
+  id bigserial PRIMARY KEY, app text NOT NULL, document text NOT NULL, created_at bigint NOT NULL, error text)`;
+  readonly #app: JobOwner;
+  readonly #pool: Pool;
+
+  /** @internal */
+  constructor(app: JobOwner, pool: Pool) {
+    this.#app = app;
+    this.#pool = pool;
+  }
+
+  /** Adds calls from `job.prepare` to the transaction of `client`. It needs no cluster. A wrong argument throws `InvalidValue`. */
+  async add(client: Queryable, ...calls: Call[]): Promise<void> {
+    const encoded = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
+    await this.#app.hooks.send(calls, (headers) => {
+      const fields = () => ({ request_id: `outbox:${randomBytes(16).toString("hex")}`, headers });
+      const documents = calls.map(({ job, options }, index) => encodeCall(job, encoded[index], withAbsoluteTimes(options), fields()));
+      const insert = "INSERT INTO sched_outbox (app, document, created_at) SELECT $1, unnest($2::text[]), $3";
+      return client.query(insert, [this.#app.name, documents, Math.floor(Date.now() / 1000)]);
+    });
+  }
+
+  /**
+   * Sends a batch of the oldest committed rows, and returns their number. A row that the cluster refuses for good stays, with the reason
+   * in its column `error`. Throws if the rows have to wait.
+   */
+  async flush(): Promise<number> {
+    const client = await this.#pool.connect();
+    let isCommitted = false;
+    client.on("error", ignoreError);
+    try {
+      await client.query(`BEGIN; SET LOCAL idle_in_transaction_session_timeout = ${AGE_MS_MAX}`);
+      const { rows } = await client.query(BATCH, [this.#app.name]);
+      if (rows.length > 0) await this.#send(client, rows);
+      await client.query("COMMIT");
+      isCommitted = true;
+      return rows.length;
+    } finally {
+      client.off("error", ignoreError);
+      client.release(!isCommitted);
+    }
+  }
+
+  async #send(client: Queryable, rows: { id: string; document: string }[]): Promise<unknown> {
+    const ids = rows.map(({ id }) => id);
+    try {
+      await this.#app.backend.send(rows.map(({ document }) => document));
+    } catch (error) {
+      if (!(error instanceof Refused && FINAL_STATUSES.includes(error.problem.status))) throw error;
+      if (rows.length === 1) return client.query("UPDATE sched_outbox SET error = $2 WHERE id = ANY($1)", [ids, error.message]);
+      // One wrong call refuses the whole batch, so search for it by halving.
+      await this.#send(client, rows.slice(0, rows.length >> 1));
+      return this.#send(client, rows.slice(rows.length >> 1));
+    }
+    return client.query("DELETE FROM sched_outbox WHERE id = ANY($1)", [ids]);
+  }
+
+  /** Keeps sending rows until `signal` aborts. Each worker does this by itself. */
+  async relay(signal?: AbortSignal): Promise<void> {
+    this.#pool.on("error", ignoreError);
+    for (let warnAt = 0; !signal?.aborted;) {
+      try {
+        const { rows } = await this.#pool.query(`SELECT id ${WAITING} LIMIT 1`, [this.#app.name]);
+        if (rows.length === 0 || (await this.flush()) === 0) await sleep(POLL_INTERVAL_MS);
+      } catch (error) {
+        if (now() >= warnAt) {
+          warnAt = now() + AGE_MS_MAX;
+          console.error("sched: the outbox of %s is not relayed, still trying: %s", this.#app.name, String(error));
+        }
+        await sleep(ERROR_PAUSE_MS);
+      }
+    }
+    this.#pool.off("error", ignoreError);
+  }
+
+  /** @internal Throws if rows are refused or overdue, so that the usual alerts cover them. Gives the refused rows another try. */
+  async check(): Promise<void> {
+    const stuck = `SELECT count(*), min(id) AS first, min(error) AS error FROM sched_outbox
+      WHERE app = $1 AND (error IS NOT NULL OR created_at < $2)`;
+    const [{ count, first, error }] = (await this.#pool.query(stuck, [this.#app.name, Math.floor((Date.now() - AGE_MS_MAX) / 1000)])).rows;
+    if (first === null) return;
+    await this.#pool.query("UPDATE sched_outbox SET error = NULL WHERE app = $1 AND error IS NOT NULL", [this.#app.name]);
+    throw new SchedError(`calls stuck in sched_outbox: ${count}, from row ${first} on: ${error ?? "the log of a worker says why"}`);
+  }
+}
+
+/** Returns options whose times count from now, however late the relay is. */
+function withAbsoluteTimes({ delay, ...options }: EnqueueOptions): EnqueueOptions {
+  const after = (name: string, duration: Duration) => new Date(Date.now() + toMilliseconds(name, notNegative(duration)));
+  if (delay !== undefined && options.at) throw new TypeError("expected either delay or at");
+  if (delay) options.at = after("delay", delay);
+  if (delay && options.ifExists === "replace") options.maxWait ??= 10 * toMilliseconds("delay", notNegative(delay));
+  if (options.expires !== undefined && typeof options.expires !== "object") options.expires = after("expires", options.expires);
+  return options;
+}
