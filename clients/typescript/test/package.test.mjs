@@ -37,7 +37,7 @@ test("the packed package", async (t) => {
     await t.test(`works with import and require on the ${version} Node.js`, async () => {
       const program = `"${join(REPOSITORY, ".tools/node", version, "bin/node")}"`;
       // Node.js prints no warning. The worker reports a slow answer, which a busy machine can cause.
-      const expected = /^((sched: worker \S+ has no contact .*\n)*sched: worker \S+ is connected, and serves hello\n)+3$/;
+      const expected = /^((sched: worker \S+ has no contact .*\n)*sched: worker \S+ is connected, and serves hello; .*: hello.add\n)+3$/;
       assert.match(await run(`${program} hello.mjs 2>&1`), expected);
       const compare = `import("sched-client").then(({ GiveUp }) => console.log(GiveUp === require("sched-client").GiveUp))`;
       assert.equal(await run(`${program} -e 'require("sched-client/testing"); ${compare}'`), "true");

@@ -124,7 +124,7 @@ class Session {
   }
 
   #receive(message: ToSession): void {
-    if (message.kind === "drain") return this.#beginDrain();
+    if (message.kind === "drain") return this.#beginDrain(undefined, message.graceMs);
     // An exit is expected while the worker drains, so it is not reported as a crash of the running attempts.
     if (message.kind === "exiting") return this.#endAll(this.#drain ? STOPPING : message);
     if (message.kind === "ended") {
@@ -244,7 +244,9 @@ class Session {
     if (this.#held.size > 0) this.#send({ kind: "offer", offers });
 
     if (!this.#hasConnected || this.#warnedAt !== undefined) {
-      warn(`worker ${this.#options.name} is connected, and serves ${this.#options.queues.join(", ")}`);
+      const { name, queues, jobs } = this.#options;
+      const served = jobs.flatMap((job) => (queues.includes(job.action?.queue ?? "") ? [job.name] : [])).join(", ");
+      warn(`worker ${name} is connected, and serves ${queues.join(", ")}; namespace: ${this.#transport.namespace}; jobs: ${served}`);
     }
     if (!this.#hasConnected) void this.#publish();
     this.#hasConnected = true;
@@ -377,9 +379,9 @@ class Session {
     if (this.#ended.size > 0) this.#pollSoon();
   }
 
-  #beginDrain(problem?: Problem): void {
-    if (this.#drain) return;
-    this.#drain = { abortAt: now() + this.#options.graceMs, closeAt: Infinity, problem };
+  #beginDrain(problem?: Problem, graceMs = this.#options.graceMs): void {
+    if (this.#drain) return void (this.#drain.abortAt = Math.min(this.#drain.abortAt, now() + graceMs));
+    this.#drain = { abortAt: now() + graceMs, closeAt: Infinity, problem };
     for (const held of this.#held.values()) this.#refuse(held);
     this.#pollSoon();
   }

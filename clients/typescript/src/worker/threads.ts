@@ -56,7 +56,7 @@ export type ToSession =
   | { kind: "progress"; attempt: string; progress: number; message: string | undefined }
   | { kind: "output"; attempt: string; text: string; bytes: number }
   | { kind: "failed"; attempt: string; reason: string }
-  | { kind: "drain" }
+  | { kind: "drain"; graceMs?: number }
   | { kind: "exiting"; outcome: "stopped" | "crashed"; reason: string };
 
 export type FromSession =

@@ -28,6 +28,7 @@ const REPLACE_EXIT_CODE = 75;
  * takes eight.
  */
 const FREE_FILES_MIN = 16;
+const LIMITS = ["maxJobs", "maxMemory"] as const;
 
 export interface WorkerOptions {
   /** Maximum number of handlers that run at once; 10 by default. */
@@ -42,6 +43,10 @@ export interface WorkerOptions {
   labels?: Record<string, string>;
   /** How long running handlers may continue after `stop` is called. After this time, their abort signals fire. The default is 20 s. */
   grace?: Duration;
+  /** After this many jobs, the worker lets the running ones end, and the process exits with 75, so that a service manager replaces it. */
+  maxJobs?: number;
+  /** Like `maxJobs`, if the process has more resident memory than this after a job, in MiB. */
+  maxMemory?: number;
   /** Whether SIGTERM, SIGHUP and SIGINT stop the worker; true by default. */
   handleSignals?: boolean;
   /**
@@ -59,6 +64,7 @@ export class Worker {
   readonly done: Promise<void>;
   readonly #app: JobOwner;
   readonly #slots: number;
+  readonly #bytesMax: number;
   readonly #mayExit: boolean;
   readonly #shared = new SharedState();
   readonly #running = new Map<string, RunningAttempt>();
@@ -67,6 +73,7 @@ export class Worker {
   readonly #lastTurns = new Map<string | null | undefined, number>();
   #thread: Thread | undefined;
   #isStopping = false;
+  #jobsLeft: number;
   #offers: Offer[] = [];
   #returned: RunningAttempt[] = [];
 
@@ -77,7 +84,11 @@ export class Worker {
     this.#app = app;
     this.#slots = session.slots;
     this.#mayExit = session.onStuck !== "abandon";
-    this.done = around(app.hooks.process, [], () => this.#run(session, options.handleSignals ?? true));
+    this.#jobsLeft = options.maxJobs ?? Infinity;
+    this.#bytesMax = 2 ** 20 * (options.maxMemory ?? Infinity);
+    this.done = around(app.hooks.process, [], () => this.#run(session, options.handleSignals ?? true)).then(() => {
+      if (this.#jobsLeft === 0 && !this.#isStopping) process.exit(REPLACE_EXIT_CODE);
+    });
   }
 
   /** Takes no more runs, waits for the running handlers, and delivers their results. Returns `done`. */
@@ -157,7 +168,7 @@ export class Worker {
   /** Sends results to the session, and then fills the free slots. Results go first, because the next handler may block the thread. */
   #advance(): void {
     this.#reportReturned();
-    while (this.#running.size < this.#slots && this.#shared.hasContact) {
+    while (this.#running.size < this.#slots && this.#jobsLeft > 0 && this.#shared.hasContact) {
       const offer = this.#takeNextOffer();
       if (!offer) return;
       if (this.#shared.take(offer.ticket)) void this.#runAttempt(offer);
@@ -181,6 +192,7 @@ export class Worker {
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
     const running = new RunningAttempt(ticket, this.#slots > 1, assignment, this.#send);
     this.#running.set(assignment.attempt, running);
+    if (--this.#jobsLeft === 0) this.#retire("maxJobs");
     // Enable the hook that tracks which handler blocks the event loop. The hook slows down promises, so enable it only if the attempt has a
     // time limit or a progress timeout.
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
@@ -194,8 +206,15 @@ export class Worker {
       process.exit(REPLACE_EXIT_CODE);
     }
     this.#running.delete(assignment.attempt);
+    if (this.#bytesMax < Infinity && this.#jobsLeft > 0 && process.memoryUsage.rss() > this.#bytesMax) this.#retire("maxMemory");
     // Report in the next turn of the event loop, so that an unhandled rejection from this handler can still fail the attempt.
     if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
+  }
+
+  #retire(limit: string): void {
+    console.error("sched: worker %s has reached %s, and exits after its jobs; a service manager must start it again", this.name, limit);
+    this.#jobsLeft = 0;
+    this.#send({ kind: "drain", graceMs: Infinity });
   }
 
   #execute(job: AnyJob | undefined, context: AttemptContext): Promise<string | undefined> {
@@ -227,7 +246,8 @@ function isOutOfFiles(): boolean {
 }
 
 function readOptions(app: JobOwner, options: WorkerOptions): Omit<SessionOptions, "transport" | "memory"> {
-  checkOptions("work", options, ["slots", "prefetch", "queues", "name", "labels", "grace", "handleSignals", "onStuck"]);
+  checkOptions("work", options, ["slots", "prefetch", "queues", "name", "labels", "grace", "handleSignals", "onStuck", ...LIMITS]);
+  for (const name of LIMITS) checkInteger(name, options[name] ?? 1, 1, Number.MAX_SAFE_INTEGER);
   const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "replace" } = options;
   if (!["replace", "abandon", "kill"].includes(onStuck)) throw new RangeError(`onStuck: ${onStuck}; expected replace, abandon or kill`);
   if (app.jobs.size === 0) throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
