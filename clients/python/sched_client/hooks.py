@@ -2,9 +2,9 @@
 
 import inspect
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
+from types import TracebackType
 from typing import Any
 
 log = logging.getLogger("sched_client")
@@ -14,7 +14,7 @@ FAILURE_JOB = "on_failure"
 #: Maximum size of the names and values of a call's headers.
 HEADER_BYTES_MAX = 4096
 
-Hook = Callable[..., AbstractContextManager[object]]
+Hook = Callable[..., Generator[object, None, None]]
 
 
 @dataclass(frozen=True)
@@ -42,50 +42,61 @@ class Hooks:
 def to_hook(function: Callable[..., Iterator[object]]) -> Hook:
     if not inspect.isgeneratorfunction(function):
         raise TypeError(f"{function!r}: expected a function that yields once, and is not async")
-    return contextmanager(function)
+    return function
 
 
-@contextmanager
-def around(hooks: Sequence[Hook], *arguments: object) -> Iterator[None]:
-    """Runs a block inside hooks. A hook can replace the block's exception with another, but cannot make the block succeed."""
-    if not hooks:
-        yield
-        return
-    with hooks[0](*arguments):
+class around:
+    """Runs a ``with`` block inside hooks. A hook can replace the block's exception with another, but cannot make the block succeed.
+
+    ``contextlib`` would allow that, and it assigns to the exception, which fails for a frozen dataclass.
+    """
+
+    def __init__(self, hooks: Sequence[Hook], *arguments: object) -> None:
+        self._hooks, self._arguments = hooks, arguments
+        self._started: list[Generator[object, None, None]] = []
+
+    def __enter__(self) -> None:
         try:
-            with around(hooks[1:], *arguments):
-                yield
-            return
+            for hook in self._hooks:
+                next(generator := hook(*self._arguments), None)
+                self._started.append(generator)
         except BaseException as error:
-            failure = error
+            self.__exit__(None, error, error.__traceback__)
             raise
-    raise failure
+
+    def __exit__(self, _: object, own: BaseException | None, frames: TracebackType | None) -> None:
+        error = own
+        while self._started:
+            try:
+                next(self._started.pop()) if error is None else self._started.pop().throw(error)
+            except StopIteration:
+                pass
+            except BaseException as raised:
+                error = raised.with_traceback(frames) if raised is own else raised
+        if error is not None and error is not own:
+            raise error
 
 
-@contextmanager
-def logging_errors(hook: Hook, *arguments: object) -> Iterator[None]:
-    """Runs a block inside a hook whose errors are only logged."""
-
-    def step(method: Callable[..., object], *values: object) -> None:
-        try:
-            method(*values)
-        except Exception:
-            log.exception("a hook around an enqueue has failed")
-
-    stack = ExitStack()
-    step(lambda: stack.enter_context(hook(*arguments)))
+def logging_errors(hook: Hook, *arguments: object) -> Generator[object, None, None]:
+    """Wraps a hook, so that its own errors are only logged."""
+    passing = None
     try:
-        yield
-    except BaseException as error:
-        step(stack.__exit__, type(error), error, error.__traceback__)
-        raise
-    step(stack.close)
+        with around([hook], *arguments):
+            try:
+                yield None
+            except Exception as error:
+                passing = error
+                raise
+    except Exception as error:
+        if error is not passing:
+            log.exception("a hook around an enqueue has failed")
 
 
 def fit_headers(headers: dict[str, str]) -> dict[str, str]:
     """Returns the headers as texts. Leaves out the largest ones if the cluster would refuse the call because of them."""
     fitting, space = {}, HEADER_BYTES_MAX
-    for name, value in sorted(((str(name), str(value)) for name, value in headers.items()), key=lambda header: len(header[1])):
+    texts = [(str(name), str(value).encode(errors="replace").decode()) for name, value in headers.items() if value is not None]
+    for name, value in sorted(texts, key=lambda header: len(header[1])):
         if (space := space - len((name + value).encode())) >= 0:
             fitting[name] = value
         else:
