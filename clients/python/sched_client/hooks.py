@@ -13,6 +13,8 @@ log = logging.getLogger("sched_client")
 FAILURE_JOB = "on_failure"
 #: Maximum size of the names and values of a call's headers.
 HEADER_BYTES_MAX = 4096
+#: Headers that describe the request which made a call. A schedule does not keep them.
+TRACE_HEADERS = ("traceparent", "tracestate", "baggage", "sentry-trace")
 
 Hook = Callable[..., Generator[object, None, None]]
 

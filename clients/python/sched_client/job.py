@@ -20,7 +20,7 @@ from .client import ENDED_STATES, Record
 from .context import ErrorClasses
 from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_json, to_seconds, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
-from .hooks import Hooks
+from .hooks import TRACE_HEADERS, Hooks
 
 P = ParamSpec("P")
 #: ``R`` is the job's result type, and ``D`` is the type returned by calling the job directly. They differ for an ``async`` function.
@@ -221,11 +221,15 @@ class Call(Generic[R]):
         """
         if (cron is None) == (every is None):
             raise ValueError(f"{self.job.name}: expected either cron, with an optional tz, or every")
+        if any(isinstance(value, datetime) for value in self.document.values()):
+            raise ValueError(f"{self.job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires")
+        call = self.job.app._send([self], lambda documents: dict(documents[0]))
+        call["headers"] = {header: value for header, value in call.get("headers", {}).items() if header not in TRACE_HEADERS}
         app, times = self.job.app, {"cron": cron, "tz": tz, "every": None if every is None else format_duration(every)}
         task = {
             "schedule": {field: value for field, value in times.items() if value is not None},
             # As a text, the arguments keep the order of their keys and all digits of their numbers.
-            "action": {"queue": self.document.get("queue", self.job.queue), "payload": {"call": to_json(self.document).decode()}},
+            "action": {"queue": self.document.get("queue", self.job.queue), "payload": {"call": to_json(call).decode()}},
             "policy": {"require": {"app": app.name}, "tries": SCHEDULE_TRIES},
         }
         app._backend.put_task(f"{app.name}/{self.job.name}/{name}", task)

@@ -6,6 +6,8 @@ import type { Context } from "./context.js";
 export const FAILURE_JOB = "on_failure";
 /** Maximum size of the names and values of a call's headers. */
 const HEADER_BYTES_MAX = 4096;
+/** Headers that describe the request which made a call. A schedule does not keep them. */
+export const TRACE_HEADERS = ["traceparent", "tracestate", "baggage", "sentry-trace"];
 
 export type Headers = Record<string, string>;
 /** A hook that surrounds something. It must call `next`, whose promise settles when that is done. */

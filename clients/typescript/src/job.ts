@@ -3,7 +3,7 @@ import type { Context } from "./context.js";
 import { type Duration, notNegative, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored, Retry } from "./errors.js";
 import type { Handle } from "./handle.js";
-import { around, type Headers, type Hooks } from "./hooks.js";
+import { around, type Headers, type Hooks, TRACE_HEADERS } from "./hooks.js";
 import { checkOptions } from "./options.js";
 import { decode, encode, type Schema, UnfitArguments } from "./values.js";
 
@@ -272,10 +272,15 @@ export class Call {
     const { job, args, options } = this;
     checkOptions(job.name, times, ["cron", "tz", "every"]);
     if (!times.cron === !times.every) throw new TypeError(`${job.name}: expected either cron, with an optional tz, or every`);
+    if (options.at || typeof options.expires === "object") {
+      throw new TypeError(`${job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires`);
+    }
+    const headers = await this.#app.hooks.send([this], async (all) => ({ ...all }));
+    for (const header of TRACE_HEADERS) delete headers[header];
     await this.#app.backend.putTask(`${this.#app.name}/${job.name}/${name}`, {
       schedule: { ...times, every: toText(times.every) },
       // As a text, the argument keeps the order of its keys.
-      action: { queue: options.queue ?? job.queue, payload: { call: encodeCall(job, await job.encodeArgs(args), options, {}) } },
+      action: { queue: options.queue ?? job.queue, payload: { call: encodeCall(job, await job.encodeArgs(args), options, { headers }) } },
       policy: { require: { app: this.#app.name }, tries: SCHEDULE_TRIES },
     });
   }
