@@ -281,10 +281,11 @@ class ImmediateBackend(immediate.ImmediateBackend):
 class _Outbox(BaseOutbox):
     """The outbox in one of Django's databases."""
 
-    def __init__(self, app: App, alias: str) -> None:
+    def __init__(self, app: _TaskApp, alias: str) -> None:
         if alias not in settings.DATABASES or not any(name.startswith("sched_client.outbox") for name in settings.INSTALLED_APPS):
             raise ImproperlyConfigured("OUTBOX: expected an alias from DATABASES, and sched_client.outbox in INSTALLED_APPS")
-        super().__init__(app, connections[alias].vendor == "postgresql")
+        # The app's own queue comes first, if the backend has it.
+        super().__init__(app, connections[alias].vendor == "postgresql", min(map(app._queue, app._tasks.queues), default=app.name))
         self._alias = alias
 
     @property

@@ -109,10 +109,13 @@ export class App {
     });
   }
 
-  /** Returns the application's outbox in the database of `pool`. Workers relay it, so create it in a module that they import. */
-  outbox(pool: Pool): Outbox {
+  /**
+   * Returns the application's outbox in the database of `pool`. Workers relay it, so create it in a module that they import. The job
+   * `APP.outbox`, which watches the table, runs in `queue`, by default the application's own.
+   */
+  outbox(pool: Pool, { queue }: { queue?: string } = {}): Outbox {
     const outbox = new Outbox(this, pool);
-    this.job("outbox", { every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } }, () => outbox.check());
+    this.job("outbox", { queue, every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } }, () => outbox.check());
     this.aroundProcess((next) => {
       const stop = new AbortController();
       void outbox.relay(stop.signal);

@@ -37,12 +37,12 @@ Execute = Callable[..., Sequence[Any]]
 class BaseOutbox(ABC):
     """The part of an outbox that depends on no database library."""
 
-    def __init__(self, app: App, is_postgresql: bool) -> None:
+    def __init__(self, app: App, is_postgresql: bool, queue: str) -> None:
         self._app = app
         self._is_postgresql = is_postgresql
         # The name needs no quoting, because `App` allows only letters, digits, - and _.
         self._own_rows = f"FROM sched_outbox WHERE app = '{app.name}'"
-        app.job(name="outbox", every=AGE_MAX, tries=1, policy={"alert_after": 2})(self._check)
+        app.job(name="outbox", queue=queue, every=AGE_MAX, tries=1, policy={"alert_after": 2})(self._check)
         app._relay = self.relay
 
     @abstractmethod
@@ -120,15 +120,16 @@ class BaseOutbox(ABC):
 
 class Outbox(BaseOutbox):
     """The outbox of ``app`` for SQLAlchemy. It adds the table ``sched_outbox`` to ``metadata``, and so to your migrations. The relay uses
-    ``engine``, which must not be async. Create the outbox in a module that the workers import.
+    ``engine``, which must not be async. Create the outbox in a module that the workers import. The job ``APP.outbox``, which watches the
+    table, runs in ``queue``, by default the app's own.
     """
 
-    def __init__(self, app: App, engine: Any, metadata: Any) -> None:
+    def __init__(self, app: App, engine: Any, metadata: Any, *, queue: str | None = None) -> None:
         import sqlalchemy as sql
 
         if not isinstance(engine, sql.Engine):
             raise TypeError(f"engine: expected one from create_engine, not {type(engine).__name__}")
-        super().__init__(app, engine.dialect.name == "postgresql")
+        super().__init__(app, engine.dialect.name == "postgresql", queue or app.name)
         self._engines = {True: engine, False: engine.execution_options(isolation_level="AUTOCOMMIT")}
         self._text = sql.text
         self.table = sql.Table(
