@@ -90,11 +90,15 @@ class Child(asyncio.BufferedProtocol):
 
     channel: asyncio.Transport
 
-    def __init__(self, deadlines: int, place: int, on_message: Callable[[Child, str, str, Any], None]) -> None:
+    def __init__(
+        self, deadlines: int, place: int, vacated: asyncio.Future[None], on_message: Callable[[Child, str, str, Any], None]
+    ) -> None:
         self.pid = 0
         """The process id, or 0 until the process has imported the application."""
         self.place = place
         """Its number in the pool, which its replacement inherits."""
+        self.vacated = vacated
+        """Done if the process must be replaced before it has exited."""
         self.has_threads = False
         """Whether threads that earlier jobs have started are still running."""
         self.started_count = 0
@@ -252,6 +256,9 @@ class Pool:
         for child in self._children:
             for attempt in child.attempts.values():
                 self._check_attempt(child, attempt, instant)
+            # A shared process that takes no more jobs must not idle its other slots while its last job runs.
+            if child.is_shared and child.attempts and not child.is_ready and not child.vacated.done():
+                child.vacated.set_result(None)
             child.update_deadline(self.contact_at)
 
     def _check_attempt(self, child: Child, attempt: Attempt, instant: float) -> None:
@@ -276,14 +283,14 @@ class Pool:
 
     async def keep_child(self, place: int) -> None:
         """Keeps one child process running, by starting a new one after each exit. Raises if the first import of the application fails."""
-        pause = 0.0
+        pause, processes = 0.0, list[asyncio.Task[str]]()
         while not self._is_closing:
             self._vacant_since.setdefault(place, now())
-            child = await self._run_child(place)
-            code = child.exit_code or 0
-            cause = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
-            self._end_orphans(child, cause)
-            if child.pid or self._is_closing:
+            vacated = asyncio.Future[None]()
+            newest = asyncio.create_task(self._run_child(place, vacated))
+            processes = [*(one for one in processes if not one.done()), newest]
+            await asyncio.wait(list[asyncio.Future[Any]]([newest, vacated]), return_when=asyncio.FIRST_COMPLETED)
+            if not (cause := newest.result() if newest.done() else "") or self._is_closing:
                 pause = 0
                 continue
             if not self.app.done():
@@ -291,9 +298,10 @@ class Pool:
             pause = min(max(2 * pause, IMPORT_PAUSE_MIN), IMPORT_PAUSE_MAX)
             log.error("cannot load %s: its process %s; trying again in %g s", self._target, cause, pause)
             await asyncio.sleep(pause)
+        await asyncio.gather(*processes)
 
-    async def _run_child(self, place: int) -> Child:
-        """Starts a child process, and returns when the child and its supervisor have exited."""
+    async def _run_child(self, place: int, vacated: asyncio.Future[None]) -> str:
+        """Runs a child process until it and its supervisor have exited. If it never imported the application, returns how it ended."""
         (ours, theirs), (their_deadlines, deadlines) = socket.socketpair(), os.pipe()
         os.set_blocking(deadlines, False)
         passed = (their_deadlines, theirs.detach())
@@ -301,7 +309,7 @@ class Pool:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=passed, start_new_session=True)
         for descriptor in passed:
             os.close(descriptor)
-        child = Child(deadlines, place, self._handle_message)
+        child = Child(deadlines, place, vacated, self._handle_message)
         self._children.append(child)
         try:
             await asyncio.get_running_loop().create_connection(lambda: child, sock=ours)
@@ -310,8 +318,10 @@ class Pool:
             self._children.remove(child)
             os.close(deadlines)
         code = await asyncio.to_thread(process.wait)
-        child.exit_code = code if child.exit_code is None else child.exit_code
-        return child
+        code = code if child.exit_code is None else child.exit_code
+        cause = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
+        self._end_orphans(child, cause)
+        return "" if child.pid else cause
 
     def _handle_message(self, child: Child, kind: str, id: str, value: Any) -> None:
         attempt = child.attempts.get(id)
