@@ -105,8 +105,8 @@ class BaseOutbox(ABC):
             except Exception as error:
                 pause = ERROR_PAUSE
                 if time.monotonic() >= warn_at:
-                    warn_at = time.monotonic() + AGE_MAX
-                    log.warning("the outbox of %s is not relayed, still trying: %s", self._app.name, error)
+                    warn_at, is_foreign = time.monotonic() + AGE_MAX, not isinstance(error, SchedError)
+                    log.warning("the outbox of %s is not relayed, still trying: %s", self._app.name, error, exc_info=is_foreign)
 
     def _check(self) -> None:
         """Fails if rows are refused or overdue, so that the usual alerts cover them. Gives the refused rows another try."""
@@ -127,7 +127,7 @@ class Outbox(BaseOutbox):
     def __init__(self, app: App, engine: Any, metadata: Any, *, queue: str | None = None) -> None:
         import sqlalchemy as sql
 
-        if not isinstance(engine, sql.Engine):
+        if not isinstance(engine, sql.engine.Engine):
             raise TypeError(f"engine: expected one from create_engine, not {type(engine).__name__}")
         super().__init__(app, engine.dialect.name == "postgresql", queue or app.name)
         self._engines = {True: engine, False: engine.execution_options(isolation_level="AUTOCOMMIT")}
