@@ -4,7 +4,7 @@
 #   scripts/setup.sh build   C++ compilers, libclang and jemalloc: what `cargo build` needs
 #   scripts/setup.sh lint    rustfmt and clippy; cargo-deny, cargo-audit and ruff in .tools/
 #   scripts/setup.sh test    python-dateutil and the Python client's dependencies in .tools/; Chromium and its driver for
-#                            the dashboard; ntfy for alerts; curl and openssl for the commands in docs/
+#                            the dashboard; ntfy for alerts; PostgreSQL for the outbox; curl and openssl for the commands in docs/
 #   scripts/setup.sh prove   docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for the deployment tests,
 #                            systemd-nspawn and QEMU for the tests under systemd,
 #                            iptables, iproute2 and xfsprogs for the fault tests, schemathesis in .tools/ for the HTTP API
@@ -51,6 +51,8 @@ SCHEMATHESIS=4.32.5
 DATEUTIL=(python-dateutil==2.9.0.post0 six==1.17.0)
 # The range that the Python client supports.
 PYTHON_OLDEST=3.11 PYTHON_NEWEST=3.15 PYDANTIC_OLDEST=pydantic==2.11.0
+# Older packages that the Python client supports too. Tests put their folder first in the path.
+PYTHON_LTS=(django==5.2.20 django-tasks==0.12.0 sqlalchemy==1.4.54 sentry-sdk==2.78.0)
 
 say() { printf 'setup: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
@@ -344,6 +346,13 @@ receiver() {
     install -D "$TOOLS"/{conda/ntfy/,}bin/ntfy
 }
 
+# For the tests of the outbox. Not from apt, which would also start a server.
+postgresql() {
+    if compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || [ -x "$TOOLS/conda/postgresql/bin/initdb" ]; then return; fi
+    say "installing PostgreSQL into .tools/"
+    conda_install "$TOOLS/conda/postgresql" postgresql || die "could not install it from conda-forge"
+}
+
 # Installs the peers for `make bench-peers`. Their servers come from conda-forge, unless they are in the PATH.
 peers() {
     local folder=$TOOLS/peers
@@ -381,6 +390,7 @@ python_client() {
             die "could not install Python $version from conda-forge"
     done
     { "$python" -m venv --clear "$folder" && "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile -r "$wanted" &&
+        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile --no-deps -t "$folder/lts" "${PYTHON_LTS[@]}" &&
         python_wheels newest "$folder/bin/python" "$(grep ^pydantic== "$wanted")" && python_wheels oldest "$oldest" $PYDANTIC_OLDEST &&
         cp "$wanted" "$folder/"; } >&2 || die "could not install them"
 }
@@ -389,7 +399,7 @@ for part in "${@:-build}"; do
     case $part in
         build) build ;;
         lint) lint; python_client; typescript ;;
-        test) test_needs; venv; dateutil; python_client; browser; receiver; typescript; node_version oldest; node_version newest ;;
+        test) test_needs; venv; dateutil; python_client; browser; receiver; postgresql; typescript; node_version oldest; node_version newest ;;
         prove) prove_needs; extract_program prometheus promtool; qemu; venv; helm; schemathesis; package ;;
         package) package ;;
         sbom) sbom ;;

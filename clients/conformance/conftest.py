@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 from clusters import Cluster, clock, cluster, own_settings, three
+from databases import postgresql, postgresql_server
 from drivers import LIBRARIES, Application
 from fault_proxy import FaultProxy
 
-__all__ = ["clock", "cluster", "own_settings", "three"]
+__all__ = ["clock", "cluster", "own_settings", "postgresql", "postgresql_server", "three"]
 
 
 @pytest.fixture(params=LIBRARIES)

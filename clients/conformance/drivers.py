@@ -99,6 +99,8 @@ class Application:
         self.folder = folder
         self.name = f"app{uuid.uuid4().hex[:8]}"
         self.token = cluster.create_token(self.name, "app")
+        self.settings: dict[str, Any] = {}
+        """Settings for all workers and clients that start later."""
         self._processes: list[Process] = []
         self._policies: dict[str, Any] = {}
         self._keepers: list[threading.Thread] = []
@@ -116,7 +118,7 @@ class Application:
         name = f"{self.name}-{len(self._processes)}"
         defaults = {"app": self.name, "folder": str(self.folder), "name": name, "slots": 1, "grace": 60, "periodic": {}}
         endpoints = endpoints or self.cluster.endpoints
-        return {"SCHED_ENDPOINT": endpoints, "SCHED_TOKEN": self.token, "CONFORMANCE": json.dumps(defaults | settings)}
+        return {"SCHED_ENDPOINT": endpoints, "SCHED_TOKEN": self.token, "CONFORMANCE": json.dumps(defaults | self.settings | settings)}
 
     def start_worker(self, endpoints: str | None = None, stdout: int | None = None, stderr: int | None = None, **settings: Any) -> Process:
         env = self._env(endpoints, **settings)

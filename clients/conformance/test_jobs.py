@@ -255,3 +255,53 @@ def test_restart_keeps_a_due_run_and_the_last_periodic_job_can_be_removed(app: A
 def test_wrong_schedule_ends_the_worker_with_a_message(app: Application, capfd: pytest.CaptureFixture[str]) -> None:
     assert app.start_worker(periodic={"tick": {"cron": "61 * * * *"}}).popen.wait(SOON) != 0
     assert "schedule.cron" in capfd.readouterr().err
+
+
+def test_only_listed_errors_are_retried_and_a_job_can_choose_the_delay(app: Application) -> None:
+    app.start_worker()
+    unlisted, listed, chosen = (app.client.enqueue("picky", {"error": error}) for error in ("unlisted", "listed", "retry"))
+    assert app.wait_for_end(unlisted, "FAILED")["attempts"] == 1
+    run = app.wait_for_end(chosen, "FAILED")
+    assert run["attempts"] == 3 and run["reason"].startswith("TypeError in ")
+    assert (app.run(listed)["state"], app.run(listed)["attempts"]) == ("PENDING", 1)
+
+
+def test_state_and_progress_are_found_by_key(app: Application) -> None:
+    def find(key: str = "export/1") -> Any:
+        return app.client.call("find", job="hold", key=key)
+
+    assert find() is None
+    call = app.client.enqueue("hold", {"tag": "a"}, key="export/1")
+    assert (find(), find("other")) == ([call, "PENDING", None, ""], None)
+    app.start_worker()
+    eventually("its progress", lambda: find() == [call, "RUNNING", 50, "half way"])
+    successor = app.client.enqueue("hold", {"tag": "a"}, key="export/1")
+    assert find()[0] == successor
+    app.release("a")
+    eventually("its end", lambda: find() == [successor, "FINISHED", None, ""])
+
+
+def test_each_customer_gets_a_schedule_of_calls(app: Application) -> None:
+    app.settings["hooks"] = True
+    for name, tag, times in [("ann", "old", {"cron": "0 3 29 2 *", "tz": "UTC"}), ("ann", "ann", {"every": "1s"})]:
+        app.client.call("schedule", job="mark", name=name, args={"tag": tag}, times=times)
+    app.client.call("schedule", job="mark", name="bob@example.org", args={"tag": "bob"}, times={"every": "1s"})
+    app.start_worker()
+    for tag in ("ann", "bob"):
+        app.wait_for_event(f"start {tag}", 2)
+    for name in ("ann", "ann", "bob@example.org"):
+        app.client.call("unschedule", job="mark", name=name)
+    assert all(task["state"] == "TERMINATED" for task in app.cluster.api("GET", f"/tasks?name={app.name}/")["tasks"])
+    assert "start old" not in app.events() and "enter mark ann" in app.events() and app.job("mark")["finished"] > 0
+    # Other names, which another token may own, reach no job.
+    task = {"name": f"x{app.name[1:]}.mark", "action": {"queue": app.name}, "policy": {"require": {"app": app.name}}}
+    assert "neither a job nor a schedule" in app.wait_for_end(f"{app.cluster.api('POST', '/tasks', task)['id']}:1", "FAILED")["reason"]
+
+
+@pytest.mark.parametrize(("limit", "sizes"), [({"max_jobs": 2}, [2, 1]), ({"max_memory": 1}, [1, 1, 1])])
+def test_a_process_is_replaced_at_its_limit(app: Application, limit: Any, sizes: list[int], capfd: pytest.CaptureFixture[str]) -> None:
+    calls = [app.client.enqueue("process_id") for _ in range(3)]
+    app.keep_worker(**limit)
+    ids = [app.client.result(call, 2 * SOON) for call in calls]
+    assert sorted(map(ids.count, set(ids)), reverse=True) == sizes
+    assert f"jobs: {app.name}.add, " in capfd.readouterr().err

@@ -11,9 +11,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+import conformance_extras
 import neighbours
 
-from sched_client import App, Client, GiveUp, Handle, SchedError, Snooze, Stopped, current
+from sched_client import App, Client, GiveUp, Handle, Retry, SchedError, Snooze, Stopped, current
 
 SETTINGS = json.loads(os.environ["CONFORMANCE"])
 FOLDER = Path(SETTINGS["folder"])
@@ -102,6 +103,21 @@ def flaky(tag: str, failures: int) -> int:
     return number
 
 
+@job(tries=3, retry_delay="1h", retry_on=ConnectionError)
+def picky(error: str) -> None:
+    try:
+        raise ConnectionResetError if error == "listed" else TypeError
+    except TypeError as cause:
+        if error == "retry":
+            raise Retry("10ms") from cause
+        raise
+
+
+@job()
+def process_id() -> int:
+    return os.getpid()
+
+
 @job(tries=3)
 def give_up() -> None:
     raise GiveUp("no such customer")
@@ -133,6 +149,7 @@ def misbehave(kind: str) -> Any:
     return neighbours.misbehave(kind, str(FOLDER / "pids"))
 
 
+extras = conformance_extras.install(app, SETTINGS, record)
 app.job()(neighbours.healthy)
 for name, schedule in SETTINGS.get("periodic", {}).items():
     app.job(name=name, **schedule)(lambda: None)
@@ -172,10 +189,18 @@ def answer(request: dict[str, Any]) -> Any:
         return handles[request["id"]].result(request["timeout"])
     if request["call"] == "cancel":
         return handles[request["id"]].cancel()
+    if request["call"] in extras:
+        return extras[request["call"]](request)
     options = request.get("options", {})
     if "at" in options:
         options["at"] = datetime.fromisoformat(options["at"])
     job = app.jobs[request["job"]].options(**options)
+    if request["call"] == "find":
+        return (handle := job.find(request["key"])) and [handle.id, (status := handle.status()).state, status.progress, status.message]
+    if request["call"] == "schedule":
+        return job.prepare(**request["args"]).schedule(request["name"], **request["times"])
+    if request["call"] == "unschedule":
+        return job.unschedule(request["name"])
     if request["call"] == "enqueue":
         return remember(job.enqueue(**request["args"]))
     return list(map(remember, app.enqueue_many(job.prepare(**args) for args in request["args"])))
@@ -184,7 +209,8 @@ def answer(request: dict[str, Any]) -> Any:
 if __name__ == "__main__":
     if sys.argv[1] == "worker":
         os.chdir(Path(__file__).parent)
-        flags = [f"--{name}={SETTINGS[name]}" for name in ("name", "slots", "prefetch", "grace") if name in SETTINGS]
+        names = ("name", "slots", "prefetch", "grace", "max_jobs", "max_memory")
+        flags = [f"--{name.replace('_', '-')}={SETTINGS[name]}" for name in names if name in SETTINGS]
         sys.argv[1:] = ["worker", "conformance_driver:app", f"--processes={min(SETTINGS['slots'], PROCESSES_MAX)}", *flags]
         runpy.run_module("sched_client", run_name="__main__")
     for line in sys.stdin:

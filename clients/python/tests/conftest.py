@@ -3,6 +3,7 @@ from collections.abc import Iterator
 
 import pytest
 from clusters import BINARIES, REPOSITORY, Cluster, cluster, own_settings  # noqa: F401
+from databases import postgresql, postgresql_server  # noqa: F401
 
 from sched_client import Client
 

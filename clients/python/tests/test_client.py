@@ -171,3 +171,21 @@ def test_the_timeout_of_a_result_is_a_duration(client: Client, timeout: str | ti
     for wait in (lambda: handle.result(timeout), lambda: asyncio.run(handle.aresult(timeout))):
         with pytest.raises(TimeoutError, match="within 0.01 s"):
             wait()
+
+
+def test_a_repeated_call_may_have_another_trace_but_not_another_tenant(client: Client) -> None:
+    def enqueue(**headers: str) -> list[str]:
+        return client.enqueue_calls([{"job": "repeated.a", "request_id": "repeated", "headers": headers}])
+
+    assert enqueue(tenant="ann", baggage="1") == enqueue(tenant="ann", baggage="2")
+    with pytest.raises(errors.Refused):
+        enqueue(tenant="bob")
+
+
+def test_the_request_ids_of_an_outbox_are_closed_to_other_namespaces(client: Client, cluster: Cluster) -> None:
+    (run,) = client.enqueue_calls([call := {"job": "closed.a", "request_id": "outbox:closed"}])
+    assert client.find_run(request_id="outbox:closed") == run
+    stranger = Client(token=cluster.cli("token", "create", "stranger", "--role", "app", "-n", "other", "--program").strip())
+    with pytest.raises(errors.Denied):
+        stranger.enqueue_calls([call])
+    assert stranger.request("GET", "/v1/runs?request_id=outbox:closed")["runs"] == []

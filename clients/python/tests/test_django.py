@@ -1,4 +1,4 @@
-"""Django's contract for a backend of tasks, with a real node and worker. examples/django tests transactions."""
+"""Django's contract for a backend of tasks, with a real node and worker."""
 
 import asyncio
 import os
@@ -10,9 +10,13 @@ from pathlib import Path
 from uuid import uuid4
 
 import django
+import django_site  # noqa: F401 - it must come before django.tasks
 import pytest
 from clusters import SOON, Cluster, eventually
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import connection, transaction
 from django.tasks import TaskResult, default_task_backend, task
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.test import override_settings
@@ -214,3 +218,41 @@ def test_a_lost_run_is_failed() -> None:
     with testing.node() as client, testing.worker("sched_client.django:app"):
         result = ended(tasks.kill_worker.enqueue())
         assert (result.status, client.request("GET", f"/v1/runs/{result.id}")["state"]) == ("FAILED", "LOST")
+
+
+def test_a_call_has_its_own_tries_key_and_expiry_and_can_be_cancelled() -> None:
+    assert ended(tasks.flaky.using(tries=2).enqueue(5)).attempts == 2
+    assert "expire" in ended(tasks.echo.using(expires=datetime(2020, 1, 1, tzinfo=UTC)).enqueue()).errors[-1].traceback
+    call = tasks.echo.using(key=7).using(run_after=datetime.now(UTC) + timedelta(days=1))
+    assert (result := call.enqueue()).id == call.enqueue().id == tasks.echo.job.find(7).id
+    result.handle().cancel()
+    assert result.handle().status().state == "TERMINATED"
+
+
+def test_a_schedule_made_at_run_time_calls_the_task(client: Client) -> None:
+    tasks.double.using(key="weekly").prepare(21).schedule("ann", cron="0 3 29 2 *")
+    client.wait(client.run_task("site/django_site.tasks.double/ann"), SOON)
+    assert ended(tasks.double.get_result(tasks.double.job.find("weekly").id)).return_value == 42
+    tasks.double.job.unschedule("ann")
+
+
+def test_a_result_follows_its_call_through_the_outbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SITE_DATABASE", file := str(tmp_path / "sqlite"))
+    monkeypatch.setitem(connection.settings_dict, "NAME", file)
+    call_command("migrate", verbosity=0)
+    call_command("makemigrations", check=True, verbosity=0)
+    options = settings.OPTIONS | {"OUTBOX": "default"}
+    with override_settings(TASKS={"default": settings.TASKS["default"] | {"OPTIONS": options}}), testing.node():
+        with transaction.atomic():
+            kept, own_id = tasks.echo.enqueue(items := [1]), tasks.flaky.enqueue(0)
+            items.append(2)
+            with transaction.atomic():
+                undone = tasks.echo.enqueue()
+                transaction.set_rollback(True)
+        tenant = asyncio.run(tasks.tenant.aenqueue())
+        assert asyncio.run(tasks.echo.aget_result(kept.id)).status == "READY"
+        with testing.worker("sched_client.django:app"):
+            assert [ended(result).return_value for result in (kept, own_id, tenant)] == [[[[1]], {}], [1, 0, own_id.id], "ann"]
+        assert kept.handle().status().state == "FINISHED"
+        with pytest.raises(TaskResultDoesNotExist):
+            undone.refresh()

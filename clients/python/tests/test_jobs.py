@@ -177,3 +177,23 @@ def test_the_event_loop_and_its_threads_work_while_the_cluster_is_silent() -> No
     with socket.create_server(("127.0.0.1", 0)) as silent:
         client = Client(f"127.0.0.1:{silent.getsockname()[1]}", token=token(7), deadline=3)
         asyncio.run(enqueue(App("shop", client).job()(lambda: None)))
+
+
+def test_a_hint_that_only_the_type_checker_knows_is_named_with_its_job() -> None:
+    @App("shop").job()
+    def charge(card: "Card") -> None: ...  # noqa: F821
+
+    with pytest.raises(TypeError, match="charge: the type hint Card .* TYPE_CHECKING"):
+        charge.prepare(1)
+
+
+def test_a_frozen_exception_passes_through_hooks() -> None:
+    app, frozen = App("shop"), dataclass(frozen=True)(type("Frozen", (Exception,), {}))
+    app.around_attempt(lambda _: (yield))
+
+    @app.job()
+    def fail() -> None:
+        raise frozen
+
+    with testing.capture(app, inline=True), pytest.raises(frozen):
+        fail.enqueue()

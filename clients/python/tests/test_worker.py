@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -11,7 +12,9 @@ from pathlib import Path
 import pytest
 import sample_jobs as jobs
 from clusters import SOON, Cluster, eventually
-from drivers import is_alive
+from drivers import Process, is_alive
+from sqlalchemy import NullPool
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from sched_client import Client, Handle, JobFailed, errors, testing
 
@@ -161,7 +164,8 @@ def test_a_replaced_process_that_cannot_import_is_tried_again(tmp_path: Path) ->
 
 def test_the_default_is_a_process_for_each_allowed_processor() -> None:
     code = (
-        "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))}); import sched_client.__main__ as m; print(m.parse_settings())"
+        "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))}); import sched_client.__main__ as m; "
+        "m.work, m.asyncio.run = print, id; m.parse_command_line()()"
     )
     assert b"processes=1," in subprocess.check_output([sys.executable, "-c", code, "worker", "jobs:app"])
 
@@ -237,3 +241,66 @@ def test_a_blocked_job_and_its_processes_die_with_the_worker(tmp_path: Path) -> 
         assert all(map(is_alive, pids))
         worker.kill()
         eventually("they die", lambda: not any(map(is_alive, pids)))
+
+
+def write_jobs(folder: Path, *lines: str) -> None:
+    (folder / "edited.py").write_text("\n".join(["import logging, time", "from sched_client import App", "app = App('edited')", *lines]))
+
+
+def test_reload_takes_new_code_and_outlasts_a_syntax_error(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_jobs(tmp_path, "app.job(name='old')(lambda: 1)")
+    with testing.worker("edited:app", "--reload") as worker:
+        write_jobs(tmp_path, "def")
+        eventually("the error", lambda: "SyntaxError" in capfd.readouterr().err)
+        write_jobs(tmp_path, "app.job(name='newer')(lambda: 2)")
+        assert client.wait(client.enqueue_calls([{"job": "edited.newer"}])[0], SOON).result == 2
+    assert worker.returncode == 0
+
+
+def test_output_has_the_reason_of_a_stop_and_each_traceback_once(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    logs = ["@app.job()", "def logs():", "  try: 1 / 0", "  except Exception: logging.exception('failed'); raise"]
+    write_jobs(tmp_path, "app.job(name='slow', time_limit=1)(lambda: time.sleep(600))", *logs)
+    with testing.worker("edited:app"):
+        logged, slow = (client.wait(run, SOON) for run in client.enqueue_calls([{"job": "edited.logs"}, {"job": "edited.slow"}]))
+    assert (logged.output_tail.count("Traceback"), "Stopped: exceeded its time limit" in slow.output_tail) == (1, True)
+
+
+def test_a_relay_alone_sends_what_an_async_session_has_committed(client: Client, postgresql: object, tmp_path: Path) -> None:
+    outbox = "outbox = Outbox(app, engine := sql.create_engine('postgresql://'), sql.MetaData())"
+    write_jobs(tmp_path, "import sqlalchemy as sql", "from sched_client.outbox import Outbox", outbox)
+    module = runpy.run_path(str(tmp_path / "edited.py"))
+    module["outbox"].table.create(module["engine"])
+    job = module["app"].job(name="relayed")(lambda: None)
+
+    async def add() -> None:
+        async with AsyncSession(create_async_engine("postgresql+psycopg://", poolclass=NullPool)) as session, session.begin():
+            await module["outbox"].aadd(session, job.options(key="k").prepare())
+
+    asyncio.run(add())
+    with Process([sys.executable, "-m", "sched_client", "relay", "edited:app"], {}, cwd=tmp_path) as relay:
+        eventually("its run", lambda: job.find("k"))
+        relay.stop()
+
+
+def test_a_long_async_job_does_not_hold_up_the_next_process(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_jobs(tmp_path, "import asyncio", "@app.job()", "async def rest(seconds): await asyncio.sleep(seconds)")
+    with testing.worker("edited:app", "--slots=4", "--max-jobs=1"):
+        long, short = client.enqueue_calls({"job": "edited.rest", "args": {"seconds": seconds}} for seconds in (600, 0))
+        assert (client.wait(short, SOON).state, client.get_run(long).state) == ("FINISHED", "RUNNING")
+        client.cancel_run(long)
+
+
+def test_the_job_for_failures_leaves_with_its_hook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with testing.node() as client:
+        write_jobs(tmp_path, job := "app.job(name='a', queue='other')(lambda: 1)", "app.on_failure(print)")
+        with testing.worker("edited:app"):
+            id = eventually("its task", lambda: client.get_task("edited.a").job["versions"] and client.get_task("edited.on_failure").id)
+        write_jobs(tmp_path, job)
+        with testing.worker("edited:app"):
+            eventually("its end", lambda: client.get_task(id).state == "TERMINATED")

@@ -3,11 +3,13 @@
 import { appendFileSync, existsSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
-import { App, GiveUp, Snooze } from "sched-client";
+import { App, GiveUp, Retry, Snooze } from "sched-client";
 import * as v from "valibot";
+import { install } from "./conformance-extras.mjs";
 import { healthy, misbehave } from "./neighbours.cjs";
 
-const { app: appName, folder, name, slots, prefetch, grace, periodic, options, is_newer } = JSON.parse(process.env.CONFORMANCE);
+const settings = JSON.parse(process.env.CONFORMANCE);
+const { app: appName, folder, name, slots, prefetch, grace, periodic, options, is_newer } = settings;
 const app = new App(appName);
 const integer = v.pipe(v.number(), v.integer());
 const record = (event, tag) => appendFileSync(`${folder}/events`, `${event} ${tag}\n`);
@@ -50,6 +52,10 @@ const jobs = [
     if (tryNumber <= args.failures) throw new Error(`try ${tryNumber} failed`);
     return tryNumber;
   }),
+  define("picky", { tries: 3, retryDelay: "1h", retryOn: [RangeError] }, ({ error }) => {
+    throw { listed: new RangeError(), unlisted: new TypeError(), retry: new Retry(10, new TypeError()) }[error];
+  }),
+  define("process_id", () => process.pid),
   define("give_up", { tries: 3 }, () => {
     throw new GiveUp("no such customer");
   }),
@@ -99,6 +105,13 @@ async function callAfter(seconds) {
 }
 
 const calls = {
+  ...(await install(app, settings, record, findJob)),
+  async find({ job, key }) {
+    const handle = await findJob(job).find(key);
+    return handle?.status().then(({ state, progress, message }) => [handle.id, state, progress, message]);
+  },
+  schedule: ({ job, name, args, times }) => findJob(job).prepare(args).schedule(name, times),
+  unschedule: ({ job, name }) => findJob(job).unschedule(name),
   traffic: ({ rate, seconds }) => Promise.all(Array.from({ length: rate * seconds }, (_, number) => callAfter(number / rate))),
   crowd: async (request) => (await Promise.all(Array(request.callers).fill(request).map(callRepeatedly))).reduce((a, b) => a + b),
   enqueue: async ({ job, args, options: { at, if_exists, max_wait, group_key, ...options } }) =>
@@ -118,7 +131,7 @@ const kinds = {
 };
 
 if (process.argv[2] === "worker") {
-  await app.work({ name, slots, prefetch, grace: grace * 1000 }).done;
+  await app.work({ name, slots, prefetch, grace: grace * 1000, maxJobs: settings.max_jobs, maxMemory: settings.max_memory }).done;
 } else {
   for await (const line of createInterface({ input: process.stdin })) {
     const request = JSON.parse(line);

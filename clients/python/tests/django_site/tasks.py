@@ -9,7 +9,7 @@ from django.core.cache import caches
 from django.tasks import signals, task
 from django.utils import timezone, translation
 
-from sched_client import GiveUp
+from sched_client import GiveUp, current
 from sched_client.django import Backend
 
 
@@ -73,6 +73,18 @@ async def overrun(file):
 @task(cron="0 3 * * *")
 def nightly():
     return "done"
+
+
+@task
+def tenant():
+    return current().headers["tenant"]
+
+
+def add_hooks(app):
+    @app.around_enqueue
+    def pass_tenant(_, headers):
+        headers["tenant"] = "ann"
+        yield
 
 
 def print_and_raise(task_result, **_):

@@ -1,0 +1,106 @@
+"""Hooks, and the integrations that are built on them, with the real SDKs of Sentry and OpenTelemetry."""
+
+import gzip
+import json
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import pytest
+from clusters import eventually
+from drivers import Application
+
+
+def test_hooks_surround_the_process_and_each_try_and_pass_a_tenant(app: Application) -> None:
+    app.settings["hooks"] = True
+    call, worker = app.client.enqueue("flaky", {"tag": "a", "failures": 1}), app.start_worker()
+    assert app.client.result(call) == 2
+    worker.stop()
+    tries = ["enter flaky ann", "start a", "raised try 1 failed", "enter flaky ann", "start a", "leave flaky"]
+    assert app.events() == ["enqueued flaky", "process start", *tries, "process end"]
+
+
+def test_a_faulty_hook_is_reported_and_loses_no_call(app: Application, capfd: pytest.CaptureFixture[str]) -> None:
+    app.settings["hooks"] = True
+    app.release("faulty")
+    call = app.client.enqueue("mark", {"tag": "a"})
+    printed = capfd.readouterr().err
+    assert "a faulty hook" in printed and "is left out" in printed
+    app.start_worker()
+    assert "a faulty hook" in app.wait_for_end(call, "FAILED")["reason"]
+    (app.folder / "faulty").unlink()
+    app.cluster.api("POST", f"/runs/{call}/retry")
+    assert app.client.result(call) == "a" and "enter mark ann" in app.events()
+
+
+def test_each_last_failure_reaches_its_hook_once_even_if_the_worker_has_died(app: Application) -> None:
+    app.settings |= {"hooks": True, "options": {"span": {"time_limit": "50ms"}}}
+    first = app.start_worker()
+    lost = app.hold("lost", delivery="at-most-once")
+    first.kill()
+    app.start_worker()
+    expected = {
+        f"hold {lost} lost": "",
+        f"flaky {app.client.enqueue('flaky', {'tag': 'raised', 'failures': 9})} raised": "try 3 failed",
+        f"span {app.client.enqueue('span', {'tag': 'slow'})} slow": "time limit",
+    }
+    app.client.call("cancel", id=app.client.enqueue("mark", {"tag": "cancelled"}, delay="1h"))
+    eventually("three hooks finish", lambda: app.job("on_failure")["finished"] == 3)
+    found = [event.removeprefix("failure ").split(": ", 1) for event in app.events() if event.startswith("failure ")]
+    assert sorted(run for run, _ in found) == sorted(expected) and all(expected[run] in reason for run, reason in found)
+    assert app.events().count("enter on_failure ann") == 2
+
+
+@pytest.fixture
+def sentry(app: Application) -> Iterator[list[Any]]:
+    """The events of the level `error` that the SDK sends."""
+    events: list[Any] = []
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            while self.headers["Transfer-Encoding"] and (chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]):
+                body += chunk
+            items = map(json.loads, (gzip.decompress(body) if self.headers["Content-Encoding"] else body).splitlines())
+            events.extend(item for item in items if item.get("level") == "error")
+            self.send_response_only(200)
+            self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        app.settings["sentry"] = f"http://key@127.0.0.1:{server.server_port}/1"
+        yield events
+        server.shutdown()
+
+
+@pytest.mark.parametrize(("language", "is_older"), [("python", False), ("python", True), ("typescript", False)])
+def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(app: Application, sentry: list[Any], is_older: bool) -> None:
+    app.settings |= {"options": {"hold": {"time_limit": "200ms"}}, "has_older_packages": is_older}
+    worker = app.start_worker()
+    app.client.result(app.client.enqueue("snooze"))
+    raised, first = app.client.call("request", job="flaky", args={"tag": "a", "failures": 9})
+    slow, second = app.client.call("request", job="hold", args={"tag": "b"})
+    eventually("the events", lambda: app.job("on_failure")["finished"] == 2 and len(sentry) >= 4)
+    worker.stop()
+    found = sorted((event["tags"]["run"], event["contexts"]["trace"]["trace_id"]) for event in sentry)
+    assert first != second and found == sorted([(raised, first)] * 3 + [(slow, second)])
+    texts = sorted(event.get("message") or event["exception"]["values"][-1]["value"] for event in sentry)
+    assert "hold: exceeded its time limit" in texts[0] and texts[1:] == [f"try {number} failed" for number in (1, 2, 3)]
+
+
+def test_one_trace_leads_from_a_request_into_each_try_in_the_other_language(app: Application) -> None:
+    app.settings["opentelemetry"] = True
+    app.start_worker()
+    client = app.start_client(language="python" if app.language == "typescript" else "typescript")
+    call, trace = client.call("request", job="flaky", args={"tag": "a", "failures": 1})
+    app.wait_for_end(call)
+    spans = [json.loads(event.removeprefix("span ")) for event in app.events() if event.startswith("span ")]
+    names, job = {span["id"]: span["name"] for span in spans}, f"{app.name}.flaky"
+    assert {span["trace"] for span in spans} == {trace}
+    assert sorted((span["name"], names.get(span.get("parent")), span["is_error"]) for span in spans) == [
+        (f"process {job}", f"send {job}", False),
+        (f"process {job}", f"send {job}", True),
+        ("request", None, False),
+        (f"send {job}", "request", False),
+    ]
