@@ -11,7 +11,6 @@ from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from clusters import BINARIES, REPOSITORY, SOON, Cluster, eventually
@@ -105,26 +104,6 @@ def python_server(folder: Path, env: dict[str, str], *application: str) -> Itera
 
 def python_worker(target: str) -> list[str]:
     return [sys.executable, "-m", "sched_client", "worker", target, "--processes=1"]
-
-
-def test_python_example_for_django_mails_every_subscriber(three: Cluster, tmp_path: Path) -> None:
-    folder = REPOSITORY / "examples/django"
-    env = cluster_env(three) | {"DATA": str(tmp_path), "DJANGO_SETTINGS_MODULE": "settings"}
-    with Process([sys.executable, "manage.py", "migrate"], env, cwd=folder) as migration:
-        assert migration.popen.wait(2 * SOON) == 0
-    # A file in the place of the folder fails the first tries.
-    (mail := tmp_path / "mail").touch()
-    with python_server(folder, env, "--factory", "django.core.asgi:get_asgi_application") as address:
-
-        def enqueue(number: int) -> None:
-            build_opener(ProxyHandler({})).open(f"http://{address}/subscribe", b"email=%d@example.org" % number, 2 * SOON).close()
-            if number == CALLS - 1:
-                eventually("a try fails", lambda: "not a directory" in str(three.json("runs", "news.newsletter.tasks.send_confirmation")))
-                mail.unlink()
-
-        run_through_kills(three, python_worker("sched_client.django:app"), folder, env, enqueue, "news.newsletter.tasks.delete_unconfirmed")
-    mails = "".join(file.read_text() for file in mail.iterdir())
-    assert all(f"To: {number}@example.org" in mails for number in range(CALLS))
 
 
 def test_python_example_for_fastapi_writes_every_invoice(three: Cluster, tmp_path: Path) -> None:

@@ -10,10 +10,11 @@ class Migration(migrations.Migration):
 
     operations = [
         migrations.CreateModel(
-            name="Subscriber",
+            name="Order",
             fields=[
                 ("id", models.BigAutoField(auto_created=True, primary_key=True, serialize=False, verbose_name="ID")),
-                ("email", models.EmailField(max_length=254, unique=True)),
+                ("email", models.EmailField(max_length=254)),
+                ("count", models.PositiveIntegerField()),
                 ("code", models.UUIDField(default=uuid.uuid4, unique=True)),
                 ("is_confirmed", models.BooleanField(default=False)),
                 ("created_at", models.DateTimeField(auto_now_add=True)),
