@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+import os
 import re
 import secrets
 import shutil
 import ssl
+import subprocess
 import sys
 import threading
 import time
@@ -239,6 +241,15 @@ def large(lab, start, rate=20, seconds=30):
     assert lab.other(*system.command("feed", rate, seconds, 2**20 - 64)).wait(seconds + 120) == 0
     row, late = end(len(jobs)), lateness()
     return {**row, "p50_ms": quantile(late, 0.5), "p99_ms": quantile(late, 0.99), "elections": term() - before}
+
+
+def outbox(lab, start, count=20_000):
+    """Calls pass through an outbox in PostgreSQL: first a backlog, and then one in each transaction."""
+    os.environ["BENCH_DATABASE"] = f"postgresql://postgres@127.0.0.1:{systems.Graphile(lab, standbys=0).ports[0]}"
+    cluster = start(lab)
+    direct, relayed = map(float, subprocess.check_output(cluster.command("race", count)).split())
+    cluster.cli("cancel", "t.t", "--all", "--yes")
+    return {**steady(lab, lambda _: cluster, 17, 10, 4), "enqueued_s": count / direct, "relayed_s": count / relayed}
 
 
 def small_disks(lab, start, rounds=8):

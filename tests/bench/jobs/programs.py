@@ -42,6 +42,16 @@ if SYSTEM == "python":
     def workers(slots):
         return [f"sched_client worker programs:app --processes {slots}"]
 
+    if "BENCH_DATABASE" in os.environ:
+        import sqlalchemy
+        from sched_client.outbox import Outbox
+
+        outbox = Outbox(app, engine := sqlalchemy.create_engine(os.environ["BENCH_DATABASE"]), sqlalchemy.MetaData())
+
+        def add(count=1, **call):
+            with engine.begin() as connection:
+                outbox.add(connection, *[job.prepare(**call)] * count)
+
 elif SYSTEM == "celery":
     from celery import Celery
 
@@ -86,6 +96,21 @@ def feed(rate, seconds):
     for n in range(rate * seconds):
         time.sleep(max(0, begin + n / rate - time.time()))
         add(due=1000 * time.time(), pad=PAD)
+
+
+def race(count):
+    """Prints the seconds that `enqueue_many` and the relay need for the same calls, in ten turns."""
+    outbox.table.create(engine)
+    direct = relayed = 0
+    for _ in range(10):
+        add(count // 10, due=0, pad=PAD)
+        begin = time.time()
+        fill(count // 10)
+        middle = time.time()
+        while outbox.flush():
+            pass
+        direct, relayed = direct + middle - begin, relayed + time.time() - middle
+    print(direct, relayed)
 
 
 def migrate():

@@ -39,14 +39,16 @@ LOADS = {
 VARIANTS = {
     "python": "backlog:10000:4:0:10",
     "python_quiet": "steady:20:8:4",
+    "python_outbox": "outbox",
     "quiet": "steady:20:8",
     "disk_waiting": "disk",
     "disk_finished": "disk:50000:16",
 }
-#: Loads that take many minutes or need root, and run only if they are named.
+#: Loads that take many minutes or need root or PostgreSQL, and run only if they are named.
 LONG = {
     "midnight:1000000": ("a million cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "deep:10000000": ("ten million waiting calls of one job", DEEP, []),
+    "python_outbox": ("Python: through an outbox in PostgreSQL", "p50_ms p99_ms enqueued_s relayed_s", []),
     "keys": ("3,000,000 request keys", "refused", []),
     "small_disks": ("backlogs on disks of 700 MiB, beside another namespace", "accepted refused free_mib", []),
 }
@@ -69,6 +71,7 @@ FIGURES = {
     "free_mib": "least free space, MiB",
     "bytes": "bytes of a call in a node's tables",
     "enqueued_s": "enqueued a second",
+    "relayed_s": "relayed a second",
     "node_mib": "memory of the largest node, MiB",
     "pause_ms": "a pause holds after, ms",
     "rate_ms": "a new rate holds after, ms",

@@ -160,7 +160,7 @@ class Bullmq(System):
 class Graphile(System):
     """PostgreSQL with two standbys. A commit waits for one of them."""
 
-    def __init__(self, lab):
+    def __init__(self, lab, standbys=2):
         self.lab, self.ports = lab, free_ports(3)
         folder, user = lab.dir / "pg", {"user": "nobody"} if os.geteuid() == 0 else {}
         folder.mkdir()
@@ -175,12 +175,12 @@ class Graphile(System):
 
         reach = ["-h", "127.0.0.1", "-p", self.ports[0], "-U", "postgres"]
         run("initdb", "-U", "postgres", "--no-sync", folder / "0")
-        serve(0, "-c", "synchronous_standby_names=ANY 1 (*)")
+        serve(0, "-c", f"synchronous_standby_names={'ANY 1 (*)' if standbys else ''}")
         until(lambda: run("pg_isready", *reach))
-        for n in (1, 2):
+        for n in range(1, standbys + 1):
             run("pg_basebackup", *reach, "-D", folder / str(n), "-R", "-c", "fast", "--no-sync")
             serve(n)
-        until(lambda: run("psql", *reach, "-Atc", "select count(*) from pg_stat_replication where sync_state = 'quorum'").strip() == "2")
+        until(lambda: run("psql", *reach, "-Atc", "select count(*) from pg_stat_replication where sync_state = 'quorum'").strip() == str(standbys))
 
 
 class Python(Sched):
