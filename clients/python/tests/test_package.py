@@ -76,6 +76,30 @@ def test_the_token_of_the_tutorial_allows_only_jobs(client: Client, page: str, n
                     caller.enqueue({"action": {"command": ["true"]}})
 
 
+def test_the_table_for_users_of_celery_runs(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = REPOSITORY / "docs/guides/celery.md"
+    cells = re.findall(r"(?m)^\|.*\|(.*)\|$", page.read_text())[2:]
+    worker, *examples = re.findall("`(.*?)`", "".join(cells))
+    (tmp_path / "jobs.py").write_text(blocks("python", page)[0])
+    program = ["from jobs import *", "import contextlib, subprocess"]
+    for number, code in enumerate(examples):
+        if code.startswith("@"):
+            code += f"\ndef function{number}(*_): {'yield' if 'around' in code else 'pass'}"
+        elif code.startswith("raise"):
+            code = f"with contextlib.suppress(Retry): {code}"
+        program.append(f"subprocess.run({code.split()}, check=True)" if code.startswith("schedcli") else code)
+    monkeypatch.chdir(tmp_path)
+    with testing.node(), testing.worker(*worker.removeprefix("python -m sched_client worker").split()):
+        run(sys.executable, "-c", "\n".join(program), cwd=tmp_path)
+    assert len(examples) > 20
+
+
+def test_the_backend_also_passes_its_tests_with_django_lts() -> None:
+    env = os.environ | {"PYTHONPATH": f"{sys.prefix}/lts"}
+    assert run(sys.executable, "-m", "django", "--version", env=env).startswith("5.2.")
+    run(sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/test_django.py", env=env)
+
+
 def test_the_session_of_indico_works_as_printed(client: Client) -> None:
     result = doctest.testfile(str(PACKAGE / "README.md"), module_relative=False, optionflags=doctest.ELLIPSIS)
     assert result.failed == 0 and result.attempted > 10

@@ -47,7 +47,8 @@ test("the packed package", async (t) => {
   }
 
   await t.test("has types that accept the README and the book, whose example runs", async () => {
-    for (const name of ["zod", "@types"]) symlinkSync(join(PACKAGE, "node_modules", name), join(folder, "node_modules", name));
+    for (const name of ["zod", "@types", "@opentelemetry"])
+      symlinkSync(join(PACKAGE, "node_modules", name), join(folder, "node_modules", name));
     writeFileSync(join(folder, "readme.mts"), readme("ts").join(""));
     writeFileSync(join(folder, "book.mts"), readBlocks("docs/tutorials/typescript.md", "ts").join(""));
     writeFileSync(join(folder, "required.cts"), 'import sched = require("sched-client"); new sched.App("shop");');
@@ -56,6 +57,14 @@ test("the packed package", async (t) => {
     t.after(node.stop);
     Object.assign(env, { SCHED_ENDPOINT: node.endpoint, SCHED_TOKEN: node.token });
     assert.equal(await run("node book.mjs"), "Reminded ann@example.org of 2031");
+  });
+
+  await t.test("runs the table for users of BullMQ", async () => {
+    const rows = readFileSync(join(REPOSITORY, "docs/guides/bullmq.md"), "utf8").match(/^\|.*/gm).slice(2);
+    const examples = rows.flatMap((row) => [...row.split("|")[2].matchAll(/`(.*?)`/g)].map(([, code]) => code.replace("throw ", "")));
+    writeFileSync(join(folder, "table.mjs"), [...readBlocks("docs/guides/bullmq.md", "js"), ...examples].join(";\n"));
+    await run("SCHED_NAMESPACE=moved node table.mjs");
+    assert.ok(examples.length > 20);
   });
 
   await t.test("runs the tutorial", async () => {
