@@ -11,10 +11,10 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from .child import load_app
 from .hooks import around
-from .output import relayed_output
-from .pool import ProcessLimits, log
+from .process.child import load_app
+from .process.output import relayed_output
+from .process.pool import ProcessLimits, log
 from .worker import Settings, Worker
 
 #: The highest value that nodes accept for a worker's ``--slots`` and ``--prefetch``.

@@ -127,7 +127,7 @@ def worker(target: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
 @contextmanager
 def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
     # A worker imports the application's module. If that import could start a worker, each worker would start another, without end.
-    if getattr(vars(sys.modules["__main__"]).get("__spec__"), "name", "") == "sched_client.child":
+    if getattr(vars(sys.modules["__main__"]).get("__spec__"), "name", "") == "sched_client.process.child":
         raise SchedError('a worker imports this module; start nodes and workers below `if __name__ == "__main__":`')
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, **options) as process:
         try:

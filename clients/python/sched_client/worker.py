@@ -23,8 +23,8 @@ from pydantic_core import to_json
 from .client import Client
 from .errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
 from .hooks import FAILURE_JOB
-from .pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, ProcessLimits, log
-from .supervisor import now
+from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, ProcessLimits, log
+from .process.supervisor import now
 from .transport import PAUSE_MIN
 
 #: Interval between checks of the attempts' limits, in seconds.

@@ -22,9 +22,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from ..errors import SchedError
 from . import supervisor
 from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL, MessageReader, encode_message
-from .errors import SchedError
 from .supervisor import DEADLINE, now
 
 log = logging.getLogger("sched_client.worker")
@@ -157,7 +157,7 @@ class Pool:
         """When the last successful poll was sent."""
         self.done_count = 0
         """Attempts that have started and ended."""
-        self._command = [sys.executable, "-m", "sched_client.child", target, worker, str(limits.bytes_max)]
+        self._command = [sys.executable, "-m", "sched_client.process.child", target, worker, str(limits.bytes_max)]
         self._jobs_max = limits.jobs_max
         self._target = target
         self._processes = processes

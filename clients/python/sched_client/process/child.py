@@ -30,12 +30,12 @@ from typing import Any
 
 import pydantic_core
 
-from .app import App
-from .context import CURRENT, Context, GiveUp, Retry, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
-from .encoding import to_json
-from .errors import WrongArguments
-from .hooks import around
-from .job import Job
+from ..app import App
+from ..context import CURRENT, Context, GiveUp, Retry, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
+from ..encoding import to_json
+from ..errors import WrongArguments
+from ..hooks import around
+from ..job import Job
 from .leftovers import Leftovers
 
 STOP_SIGNAL = signal.SIGUSR2
@@ -362,7 +362,7 @@ def _find_place(error: BaseException, module: str) -> str:
     """
     for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
         package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
-        is_library = package in sys.stdlib_module_names or "-packages/" in file or os.path.dirname(file) == os.path.dirname(__file__)
+        is_library = package in sys.stdlib_module_names or "-packages/" in file or package == "sched_client" or file == __file__
         if not file.startswith("<") and (package == module.partition(".")[0] or not is_library):
             return f" in {frame.f_code.co_name} ({os.path.basename(file)}:{line})"
     return ""
