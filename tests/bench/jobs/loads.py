@@ -26,8 +26,9 @@ def steady(lab, start, rate=100, seconds=10, slots=16):
     """A client enqueues jobs at a fixed rate, with one call each, and a worker runs them."""
     system = start(lab)
     jobs = system.worker(slots)
-    lab.other(*system.command("feed", rate, seconds + 4))
-    until(lambda: len(jobs) >= 3 * rate, step=0.02)
+    lab.other(*system.command("feed", rate, seconds + 60))
+    # Jobs pile up while the worker starts. Measure those that are enqueued three seconds after its first one.
+    until(lambda: any(started - late > jobs[0][0] + 3000 for started, late in jobs[-1:]), step=0.02)
     first, end = len(jobs), lab.meter()
     until(lambda: len(jobs) >= first + rate * seconds, step=0.02)
     lateness = [late for _, late in jobs[first:]]
