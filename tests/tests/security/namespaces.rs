@@ -64,7 +64,8 @@ fn generate(message: &str, random: &mut StdRng) -> Vec<u8> {
                     .contains(&name);
         let chance = match message {
             _ if is_subject => 0.95,
-            "sched.v1.TaskSpec" => 0.05,
+            "sched.v1.EnqueueRequest" | "sched.v1.NewCall" if ["calls", "job", "args"].contains(&name) => 0.95,
+            "sched.v1.TaskSpec" | "sched.v1.NewCall" => 0.05,
             _ => 0.25,
         };
         if let Some(number) = number.parse().ok().filter(|_| random.random_bool(chance)) {
@@ -78,11 +79,13 @@ fn generate_field((name, number, kind): (&str, u32, &str), random: &mut StdRng, 
     let texts: &[&str] = match name {
         "namespace" => &["bank", "shop"],
         "id" => &["failing:3"],
+        "job" => &["vault.open"],
         "patch" | "json" => &["{}", r#"{"namespace": "bank"}"#],
         _ => &["vault"],
     };
     let content = match kind {
         "string" => texts.choose(random).map(|text| text.as_bytes().to_vec()),
+        "bytes" if name == "args" => Some(b"{}".to_vec()),
         "bytes" => Some(vec![7; 32]),
         message if members_of(message).next().is_some() => Some(generate(message, random)),
         _ => None,
