@@ -5,6 +5,7 @@ import { execFileSync, spawn } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { readdirSync, readFileSync } from "node:fs";
 import { after, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { App, JobCancelled } from "sched-client";
 import { startNode } from "sched-client/testing";
 import { ignoringErrors } from "../dist/worker/processes.js";
@@ -229,6 +230,17 @@ test("a worker whose slots are stuck exits, after it has reported them", async (
   const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [75, null]);
   await assert.rejects(handle.result({ timeout: 0 }), /time limit/);
+});
+
+test("prefetched runs are given back if later runs of another job have taken the slots", async (t) => {
+  const [app, slots] = [new App("turns", connection), 20];
+  let started = 0;
+  // These calls end often enough for the prefetch to grow, and take long enough for prefetched calls to wait.
+  await app.job("quick", () => sleep(50)).enqueueMany(Array(600).fill());
+  await app.job("slow", { priority: -1 }, (_, { signal }) => (started++, once(signal, "abort"))).enqueueMany(Array(slots).fill());
+  startWorker(t, app, { slots, grace: 0 });
+  await eventually(() => started === slots);
+  await eventually(async () => (await app.request("GET", "/tasks/turns.quick")).job.running === 0);
 });
 
 test("an error outside of handlers ends the process as usual, and its runs move at once with that error", async (t) => {

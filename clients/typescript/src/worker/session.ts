@@ -292,9 +292,11 @@ class Session {
     const step = PREFETCH_STEPS.find((step) => step <= this.#doneCount) ?? 0;
     if (step > this.#prefetch || this.#doneCount < this.#prefetch / 2) this.#prefetch = step;
     this.#doneCount = 0;
-    // Give the newest surplus attempts back to the cluster, so that they do not wait here behind slow jobs.
-    const surplus = [...this.#held.values()].slice(this.#slots + this.#prefetch);
-    if (surplus.filter((held) => this.#refuse(held)).length > 0) this.#pollSoon();
+    // Give the newest surplus attempts back to the cluster, so that they do not wait here behind slow jobs. Jobs take turns, so an older
+    // attempt may still wait while newer attempts run.
+    for (const held of [...this.#held.values()].reverse()) {
+      if (this.#held.size > this.#slots + this.#prefetch && this.#refuse(held)) this.#pollSoon();
+    }
   }
 
   #checkDeadlines(): void {
