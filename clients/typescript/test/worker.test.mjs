@@ -232,6 +232,30 @@ test("a worker whose slots are stuck exits, after it has reported them", async (
   await assert.rejects(handle.result({ timeout: 0 }), /time limit/);
 });
 
+test("a worker that has reached maxJobs exits although its last handler is stuck", { timeout: 60_000 }, async (t) => {
+  const exits = Object.entries({ waiting: "new Promise(() => {})", blocking: "block()" }).map(async ([name, work]) => {
+    const app = new App(`retired-${name}`, connection);
+    const child = startProgram(t, app, `app.job("stuck", { timeLimit: 100, concurrency: 1 }, () => ${work}); app.work({ maxJobs: 1 });`);
+    await app.declare("stuck").enqueue();
+    const [code, signal] = await once(child, "exit");
+    return code ?? signal;
+  });
+  assert.deepEqual(await Promise.all(exits), [75, "SIGKILL"]);
+});
+
+test("a crash counts against the last job of a worker that has reached maxJobs", async (t) => {
+  const app = new App("retired-crash", connection);
+  const code = `process.stdin.on("data", () => { throw new Error("shared connection"); });
+    app.job("wait", () => new Promise(() => console.log("started")));
+    app.work({ maxJobs: 1 });`;
+  const child = startProgram(t, app, code);
+  const handle = await app.declare("wait").enqueue();
+  await once(child.stdout, "data");
+  child.stdin.write("\n");
+  await eventually(async () => (await readRun(app, handle)).state === "PENDING");
+  assert.equal((await readRun(app, handle)).losses, 1);
+});
+
 test("prefetched runs are given back if later runs of another job have taken the slots", async (t) => {
   const [app, slots] = [new App("turns", connection), 20];
   let started = 0;

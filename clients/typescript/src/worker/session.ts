@@ -125,8 +125,8 @@ class Session {
 
   #receive(message: ToSession): void {
     if (message.kind === "drain") return this.#beginDrain(undefined, message.graceMs);
-    // An exit is expected while the worker drains, so it is not reported as a crash of the running attempts.
-    if (message.kind === "exiting") return this.#endAll(this.#drain ? STOPPING : message);
+    // An exit is expected while the worker stops, so it is not reported as a crash of the running attempts.
+    if (message.kind === "exiting") return this.#endAll(this.#isStopping ? STOPPING : message);
     if (message.kind === "ended") {
       this.#doneCount += message.endings.length;
       for (const ending of message.endings) if (!this.#abandoned.delete(ending.attempt)) this.#end(ending);
@@ -141,6 +141,11 @@ class Session {
 
   get #slots(): number {
     return this.#drain || this.#isBlocked ? 0 : this.#options.slots - this.#abandoned.size;
+  }
+
+  /** Whether the worker drains with a deadline. After `maxJobs` or `maxMemory` it has no deadline, and its last jobs run as usual. */
+  get #isStopping(): boolean {
+    return this.#drain !== undefined && this.#drain.abortAt < Infinity;
   }
 
   /** Whether polls have failed for a while. `hasContact` alone does not tell, because it lapses briefly at the end of each idle poll. */
@@ -354,7 +359,7 @@ class Session {
    */
   #replaceIfObstructed(time: number): void {
     if (this.#isCutOff || !this.#isObstructed()) this.#unobstructedAt = time;
-    if (!this.#drain && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
+    if (!this.#isStopping && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
       warn(`worker ${this.#options.name} exits, because stuck handlers hold up its work; a service manager must start it again`);
       this.#isReplacing = true;
       this.#beginDrain();
