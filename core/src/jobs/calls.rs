@@ -13,11 +13,14 @@ use crate::task::TaskStatus;
 use crate::task::validate::{validate_duration, validate_name};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_bytes::ByteBuf;
 use std::ops::Range;
 
 /// All positions of calls.
 pub const ALL_POSITIONS: Range<CallPosition> = (Timestamp::MIN, 0)..(Timestamp::MAX, u64::MAX);
+
+/// The record of large arguments, or of a large result.
+#[derive(Deserialize)]
+struct Payload(#[serde(deserialize_with = "crate::tables::codec::copy_bytes")] Vec<u8>);
 
 /// A group of a job's failed calls that have the same [fingerprint](RunReason::fingerprint).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -218,7 +221,7 @@ impl Run {
     pub fn read_arguments(&self, view: &impl View) -> Result<Option<Vec<u8>>, StorageFault> {
         Ok(match &self.call {
             Some(call) if call.has_large_arguments() => {
-                read_record(view, &Key::Arguments(self.id))?.map(ByteBuf::into_vec)
+                read_record(view, &Key::Arguments(self.id))?.map(|Payload(bytes)| bytes)
             }
             call => call.as_ref().map(|call| call.arguments.clone()),
         })
@@ -230,7 +233,7 @@ impl Run {
     /// Fails if the tables cannot be read.
     pub fn read_result(&self, view: &impl View) -> Result<Vec<u8>, StorageFault> {
         if self.call.as_ref().is_some_and(|call| call.has_large_result) {
-            return Ok(read_record(view, &Key::LargeResult(self.id))?.map(ByteBuf::into_vec).unwrap_or_default());
+            return Ok(read_record(view, &Key::LargeResult(self.id))?.map(|Payload(bytes)| bytes).unwrap_or_default());
         }
         Ok(self.result.clone())
     }

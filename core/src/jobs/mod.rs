@@ -157,7 +157,7 @@ pub struct NewCall {
     /// Name of the job.
     pub job: String,
     /// The arguments, exactly as the caller sent them; at most [`crate::limits::CALL_VALUE_BYTES_MAX`] bytes.
-    #[serde(with = "serde_bytes")]
+    #[serde(serialize_with = "serde_bytes::serialize", deserialize_with = "crate::tables::codec::copy_bytes")]
     pub arguments: Vec<u8>,
     /// Due time. `None` and times in the past mean now.
     pub due: Option<Timestamp>,

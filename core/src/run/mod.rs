@@ -155,7 +155,7 @@ pub struct RunResult {
     pub output_tail: Vec<u8>,
     /// If the attempt succeeded, this is the run's result. Otherwise it is data that the next attempt needs. At most
     /// [`crate::limits::RESULT_BYTES_MAX`] bytes.
-    #[serde(with = "serde_bytes")]
+    #[serde(serialize_with = "serde_bytes::serialize", deserialize_with = "crate::tables::codec::copy_bytes")]
     pub result: Vec<u8>,
     /// CPU time and memory that the command used. `None` if the action is not a command.
     pub usage: Option<ResourceUsage>,

@@ -9,8 +9,9 @@
 
 use crate::limits::RECORD_BYTES_MAX;
 use crate::time::Timestamp;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserializer, Serialize};
+use std::borrow::Cow;
 use std::cell::Cell;
 
 /// Record kinds. The numbers are on disk and on the wire and never change meaning.
@@ -277,6 +278,12 @@ pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8>
     }
     append_checksum(&mut bytes);
     bytes
+}
+
+/// Deserializes bytes that may be large, by copying them from the input. For owned bytes, bincode 2.0 would first allocate zeroed
+/// memory. jemalloc zeroes a large block by giving its pages back to the kernel, so each page would then cost a page fault.
+pub(crate) fn copy_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    serde_bytes::deserialize(deserializer).map(Cow::<[u8]>::into_owned)
 }
 
 /// Decodes a record that `encode` has produced.
