@@ -2,12 +2,12 @@
 
 use crate::error::{IoContext, Result, StorageError};
 use crate::record::AppliedState;
+use ring::digest;
 use sched_core::tables::codec::{self, Kind};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufReader};
+use std::io::Read;
 use std::path::Path;
 
 /// Maximum number of files in a snapshot. No real snapshot reaches it: each RocksDB file takes several megabytes, so no node could store
@@ -125,11 +125,17 @@ fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.starts_with('.') && name.bytes().all(plain)
 }
 
+/// Returns the size and the SHA-256 of a file. It uses `ring`, which is faster than `sha2` on processors without instructions for SHA.
 fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
-    let file = File::open(path).context(path, "open")?;
-    let mut sha = Sha256::new();
-    let size = io::copy(&mut BufReader::with_capacity(256 << 10, file), &mut sha).context(path, "read")?;
-    Ok((size, sha.finalize().into()))
+    let mut file = File::open(path).context(path, "open")?;
+    let (mut sha, mut size, mut buffer) = (digest::Context::new(&digest::SHA256), 0, vec![0; 256 << 10]);
+    while let count @ 1.. = file.read(&mut buffer).context(path, "read")? {
+        sha.update(&buffer[..count]);
+        size += count as u64;
+    }
+    let mut sha256 = [0; digest::SHA256_OUTPUT_LEN];
+    sha256.copy_from_slice(sha.finish().as_ref());
+    Ok((size, sha256))
 }
 
 /// Name, log position and size of a snapshot.
