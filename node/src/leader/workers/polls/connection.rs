@@ -19,6 +19,7 @@ use sched_core::run::{Run, RunState};
 use sched_core::workers::session::HeldAttemptAction;
 use sched_proto::convert;
 use sched_proto::convert::worker::{attempt_from_wire, attempt_to_wire};
+use sched_proto::limits::BATCH_BYTES_TARGET;
 use sched_proto::v1::FailureKind;
 use sched_proto::worker::{self as pb, Attempt, FromWorker, Hello, PollReply, PollRequest, ToWorker};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,9 +33,12 @@ use tonic::Status;
 /// Longest time that the leader holds a poll open while the worker has attempts. The wait must be short, because the worker's lease has to
 /// outlast two such waits: the lease starts when the worker sends a poll, and is renewed only by the reply to the following poll.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Maximum total size of the runs that one poll reply tells a worker to start. The limit lets the reply arrive in time even over a slow
-/// network. The remaining runs are sent in the next reply. Large calls are counted apart, so that they hold back no other run.
+/// Size from which a poll reply takes no further run. The limit lets the reply arrive in time even over a slow network. The remaining runs
+/// are sent in the next reply. Large calls count against the [`SendWindow`] instead, so that they hold back no other run.
 const START_BYTES_MAX: usize = 256 * 1024;
+/// On a fast network, a reply carries as many large calls as the worker receives in this time. Each poll waits for a quorum, so with only
+/// one large call in each reply, a worker would fall behind their callers.
+const TRANSFER_TIME: Duration = Duration::from_millis(250);
 /// A run that must execute alone waits at most this long for its worker's other runs to end. The worker's free slots stay unused meanwhile.
 const LONE_RUN_WAIT_MS_MAX: i64 = 60_000;
 
@@ -104,6 +108,37 @@ fn to_wire((token, run): &AttemptKey) -> Attempt {
     attempt_to_wire(*run, *token)
 }
 
+/// Limits the bytes of large calls in a reply, based on how fast the worker received the previous reply.
+#[derive(Default)]
+struct SendWindow {
+    /// When the last reply with runs was sent, one of its attempts, and its size. `None` after the following poll.
+    unconfirmed: Option<(Instant, AttemptKey, usize)>,
+    /// The estimated number of bytes that the worker receives in [`TRANSFER_TIME`].
+    bytes: usize,
+}
+
+impl SendWindow {
+    /// Measures the speed when a poll arrives. If the poll does not list the attempt, the reply was lost or too slow.
+    fn confirm(&mut self, now: Instant, is_listed: impl Fn(&AttemptKey) -> bool) {
+        if let Some((sent_at, key, bytes)) = self.unconfirmed.take() {
+            // The window at most doubles, because buffers make a short reply look fast.
+            let growth = TRANSFER_TIME.div_duration_f64(now - sent_at).min(2.0);
+            let estimate = (bytes as f64 * growth) as usize;
+            self.bytes = match is_listed(&key) {
+                // A quick reply may have been small only because few runs were waiting.
+                true if growth >= 1.0 => self.bytes.max(estimate),
+                true => estimate,
+                false => 0,
+            };
+        }
+    }
+
+    /// Returns the size from which a reply takes no further large call.
+    fn bytes_max(&self) -> usize {
+        self.bytes.clamp(START_BYTES_MAX, BATCH_BYTES_TARGET)
+    }
+}
+
 /// A polling worker's open session, together with the leader's messages that the worker has not yet acknowledged.
 pub(super) struct PolledConnection {
     term: Arc<LeaderTerm>,
@@ -127,6 +162,7 @@ pub(super) struct PolledConnection {
     recalled: BTreeMap<AttemptKey, bool>,
     recorded: BTreeSet<AttemptKey>,
     readers: OutputReaders,
+    window: SendWindow,
 }
 
 impl Drop for PolledConnection {
@@ -156,6 +192,7 @@ impl PolledConnection {
             recalled: BTreeMap::new(),
             recorded: BTreeSet::new(),
             readers: OutputReaders::new(link),
+            window: SendWindow::default(),
         })
     }
 
@@ -226,6 +263,7 @@ impl PolledConnection {
                 self.stopping.entry(*key).or_default();
             }
         }
+        self.window.confirm(Instant::now(), |key| poll.lists(key));
         self.offered.retain(|key, _| !poll.lists(key));
         for orders in [&mut self.stopping, &mut self.recalled] {
             orders.retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
@@ -303,7 +341,8 @@ impl PolledConnection {
     /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also requests a grant (permission to start)
     /// for the attempts that still need one.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
-        let (mut start, mut bytes, mut message) = (Vec::new(), [0, 0], FromWorker::default());
+        let (mut start, mut message) = (Vec::new(), FromWorker::default());
+        let mut bytes_left = [START_BYTES_MAX, self.window.bytes_max()];
         let view = self.term.replica.shared_view();
         // Do not request grants (permissions to start) during the poll that created the session. That poll may have arrived late, when its
         // worker had already left. Any run that got a grant would then become LOST.
@@ -316,19 +355,19 @@ impl PolledConnection {
             else {
                 return false;
             };
-            let bytes = &mut bytes[usize::from(is_large_call(&run))];
+            let bytes_left = &mut bytes_left[usize::from(is_large_call(&run))];
             // A recalled attempt that the worker has not received is stopped instead, which makes the worker refuse it.
             if self.recalled.remove(key).is_some() || run.stopping.is_some() || self.stopping.contains_key(key) {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
                 let must_wait = has_several && waits_to_be_alone(&run, self.term.clock.now());
                 message.grant_requests.extend((may_grant && !must_wait).then(|| to_wire(key)));
-            } else if *bytes < START_BYTES_MAX {
+            } else if *bytes_left > 0 {
                 let mut offer = offer.clone();
                 if is_large_call(&run) {
                     fill_in_call(&view, &run, &mut offer.action).or_stop();
                 }
-                *bytes += offer.encoded_len();
+                *bytes_left = bytes_left.saturating_sub(offer.encoded_len());
                 start.push(offer);
             }
             true
@@ -340,6 +379,8 @@ impl PolledConnection {
 
     fn build_reply(&mut self, start: Vec<pb::Run>) -> PollReply {
         self.is_new = false;
+        let first = start.iter().flat_map(|run| keys(&run.attempt)).next();
+        self.window.unconfirmed = first.map(|key| (Instant::now(), key, start.iter().map(pb::Run::encoded_len).sum()));
         self.expects_start = !self.recorded.is_empty();
         self.stopping.values_mut().chain(self.recalled.values_mut()).for_each(|is_told| *is_told = true);
         PollReply {
@@ -371,5 +412,29 @@ fn report_forgotten(key: &AttemptKey) -> pb::Completed {
             reason: "its worker no longer lists it".to_owned(),
             ..pb::Result::default()
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn window_grows_after_a_quick_reply_and_shrinks_after_a_slow_or_lost_reply() {
+        let (mut window, now) = (SendWindow::default(), Instant::now());
+        let key = (sched_core::ids::AttemptToken { index: 1, position: 0 }, "1:1".parse().expect("a run"));
+        assert_eq!(window.bytes_max(), START_BYTES_MAX);
+        for (kib, ms, is_listed, expected_kib) in [
+            (300, 0, true, 600),
+            (3000, 20, true, 2048),
+            (1, 20, true, 2048),
+            (2048, 500, true, 1024),
+            (1024, 20, false, 256),
+            (1024, 2000, true, 256),
+        ] {
+            window.unconfirmed = Some((now, key, kib * 1024));
+            window.confirm(now + Duration::from_millis(ms), |_| is_listed);
+            assert_eq!(window.bytes_max() / 1024, expected_kib, "{kib} KiB in {ms} ms");
+        }
     }
 }
