@@ -24,8 +24,8 @@ pub const APP_LABEL: &str = "app";
 pub const NAMESPACE_LABEL: &str = "app-namespace";
 /// Label of a worker with the version of its application.
 pub const VERSION_LABEL: &str = "app-version";
-/// If an application has a job with this name, that job gets a call for each run of its other jobs that fails for good or is LOST. The
-/// arguments are `{"run": ID}`, and queue, headers and trace are those of the failed run.
+/// If a release has a job with this name, that job gets a call for each run of its other jobs that fails for good or is LOST. The call has
+/// the arguments `{"run": ID}`, and inherits the failed run's queue, headers and trace.
 pub const FAILURE_JOB: &str = "on_failure";
 
 /// Identifies one version of one application in one namespace.

@@ -341,6 +341,25 @@ fn policy_of_an_operator_outlasts_deployments_until_it_is_unset() {
 }
 
 #[test]
+fn program_without_workers_keeps_its_failure_job_while_another_program_publishes() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let job = |name: &str| json!({"name": format!("shop.{name}"), "schedule": {"manual": true}, "action": {"queue": name}});
+        put_app(node, "absent", &json!([job("mail"), job("on_failure")])).await?.json()?;
+        for (version, jobs) in [("1", json!([job("resize")])), ("2", json!([job("resize"), job("on_failure")]))] {
+            let worker = connect_release(node, version, "resize").await?;
+            put_app(node, version, &jobs).await?.json()?;
+            worker.send(node, &json!({"leave": true})).await?.json()?;
+        }
+        let worker = connect_release(node, "absent", "mail").await?;
+        post_json(node, "/v1/calls", r#"[{"job": "shop.mail", "tries": 1}]"#).await?;
+        worker.report(node, &worker.take(node).await?, json!({"outcome": "failed"})).await?;
+        ensure!(worker.take(node).await?["name"] == "shop.on_failure");
+        Ok(())
+    });
+}
+
+#[test]
 fn calls_are_stored_once_and_verbatim_or_not_at_all() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];

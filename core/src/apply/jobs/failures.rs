@@ -7,7 +7,7 @@ use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::jobs::calls::FailureCause;
-use crate::jobs::{CallOptions, FAILURE_JOB, NewCall};
+use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId};
 use crate::limits::FAILURE_CAUSES_MAX;
 use crate::run::{Run, RunState};
 use crate::tables::{Key, keys};
@@ -69,7 +69,8 @@ impl ApplyContext<'_> {
         self.failed_job_runs.extend(new.filter(|run| run.call.is_some() || run.releases.is_some()).cloned());
     }
 
-    /// Calls the [`FAILURE_JOB`] of the run's application, if a worker has published it. The quota cannot refuse this call.
+    /// Calls the application's [`FAILURE_JOB`] if one release has published both that job and the failed job. Otherwise the run's queue
+    /// might have no worker for the call. The quota cannot refuse this call.
     pub(super) fn call_failure_job(&mut self, failed: Run) -> Result<(), StorageFault> {
         let Some(Task { spec, .. }) = self.get(&Key::Task(failed.id.task))? else { return Ok(()) };
         let Some((app, _)) = spec.name.as_ref().and_then(|name| name.split_once('.')) else { return Ok(()) };
@@ -77,7 +78,10 @@ impl ApplyContext<'_> {
         let Some(task) = self.get(&Key::Name(&spec.namespace, &job))?.filter(|task| *task != failed.id.task) else {
             return Ok(());
         };
-        let is_published = |status: &TaskStatus| status.job.as_ref().is_some_and(|job| !job.releases.is_empty());
+        let own = self.find_status(failed.id.task)?.and_then(|status| status.releases()).unwrap_or_default();
+        // A call can expire although no release knows its job. Any release may report that.
+        let is_own = |release: &ReleaseId| own.is_empty() || own.contains(release);
+        let is_published = |status: &TaskStatus| status.releases().iter().flatten().any(is_own);
         let Some(old) = self.find_status(task)?.filter(is_published) else { return Ok(()) };
         let CallOptions { queue, headers, .. } = failed.call.map(|call| call.options).unwrap_or_default();
         let call = NewCall {
@@ -85,7 +89,7 @@ impl ApplyContext<'_> {
             options: CallOptions { queue: queue.or(spec.action.queue), headers, ..CallOptions::default() },
             ..NewCall::default()
         };
-        // The next command sets these two again.
+        // `by` and `trace` need no restoring, because each command sets them.
         (self.by, self.trace) = (failed.by, failed.trace);
         let mut status = old.clone();
         self.add_call(task, &mut status, &call)?;

@@ -20,6 +20,7 @@ use sched_core::call::Call;
 use sched_core::hash::stable_hash;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::{APP_LABEL, CallStage, FAILURE_JOB, JobStatus, Release, ReleaseId};
+use sched_core::limits::RELEASES_MAX;
 use sched_core::schedule::Schedule;
 use sched_core::tables::{Key, StagedView, Table, View, decode_record, read_record};
 use sched_core::task::{self, Policy, PolicySpec, TaskSpec, validate};
@@ -165,10 +166,18 @@ impl StoredJob {
         Ok(jobs.collect())
     }
 
+    fn is_served_by(&self, workers: &[Session]) -> bool {
+        workers.iter().any(|session| serves_queue(&session.queues, self.task.spec.action.queue.as_deref()))
+    }
+
     /// Returns the policies that an operator has set.
     fn overrides(&self) -> PolicySpec {
         self.task.spec.policy.overrides_of(&self.published.clone().unwrap_or_default())
     }
+}
+
+fn is_failure_job(name: &str) -> bool {
+    name.split_once('.').is_some_and(|(_, job)| job == FAILURE_JOB)
 }
 
 fn task_ref(spec: &TaskSpec) -> TaskRef {
@@ -181,6 +190,9 @@ struct Plan {
     own: ReleaseId,
     /// The workers of each release that has any. The caller's release is always listed.
     workers: BTreeMap<ReleaseId, Vec<Session>>,
+    /// The releases of the jobs whose queues the caller does not serve. They keep the [`FAILURE_JOB`] while they have no workers, because
+    /// their calls can expire or become LOST meanwhile.
+    other_programs: BTreeSet<ReleaseId>,
     reply: ApplyAppReply,
     /// Changes of the jobs that the caller defines.
     changes: Changes,
@@ -192,9 +204,16 @@ impl Plan {
     fn new(api: &CallerApi, call: &ApplyAppRequest, now: Timestamp) -> Result<Self, Rejection> {
         let (view, own) = (api.replica.view(), ReleaseId::new(&call.namespace, &call.app, &call.version));
         let workers = find_workers(&view, call, own);
-        let mut plan =
-            Self { own, workers, reply: Default::default(), changes: Default::default(), retirements: vec![] };
         let mut stored = StoredJob::read_all(&view, call)?;
+        let defined = BTreeSet::from_iter(call.tasks.iter().map(v1::TaskSpec::name));
+        let others = stored.iter().filter(|(name, old)| {
+            !defined.contains(name.as_str()) && !is_failure_job(name) && !old.is_served_by(&workers[&own])
+        });
+        let releases = BTreeSet::from_iter(others.flat_map(|(_, old)| &old.job.releases).map(|release| release.id));
+        // Programs that are gone for good must leave room for new releases.
+        let other_programs = releases.into_iter().take(RELEASES_MAX / 2).collect();
+        let (reply, changes, retirements) = Default::default();
+        let mut plan = Self { own, workers, other_programs, reply, changes, retirements };
         // While the disks are full, leave new jobs to a later call. Workers must still be able to start, and to work off a backlog.
         let may_create = disk_guard::reject_if_disks_low(&api.leadership).is_ok();
         for (index, sent) in call.tasks.iter().enumerate() {
@@ -210,6 +229,11 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Whether a release that has published the job with this name stays among the job's releases.
+    fn keeps(&self, name: &str, release: ReleaseId) -> bool {
+        self.workers.contains_key(&release) || (is_failure_job(name) && self.other_programs.contains(&release))
+    }
+
     /// Plans the changes for a job that the caller defines.
     fn publish(&mut self, sent: &v1::TaskSpec, old: Option<StoredJob>, now: Timestamp) -> Result<(), Rejection> {
         let (mut wanted, name) = (Task::from_message(sent.clone(), now)?, sent.name().to_owned());
@@ -220,7 +244,7 @@ impl Plan {
             (Some(Release { id: self.own, definition, since: now }), vec![], vec![]);
         for release in old.iter().flat_map(|old| &old.job.releases) {
             match (self.workers.get(&release.id), release.id == self.own, release.definition == definition) {
-                (None, ..) => remove.push(release.id),
+                _ if !self.keeps(&name, release.id) => remove.push(release.id),
                 (_, true, true) => add = None,
                 (Some(workers), false, false) => opposed.extend(workers.iter().map(|session| &session.worker)),
                 _ => {}
@@ -258,14 +282,12 @@ impl Plan {
     fn retire_if_forgotten(&mut self, name: String, old: StoredJob) {
         let remove = Vec::from_iter(old.job.releases.iter().map(|release| release.id));
         // The calls of the job for failures go to the queues of other jobs, so its own queue may have no worker.
-        let is_for_failures = name.split_once('.').is_some_and(|(_, job)| job == FAILURE_JOB);
-        let serves =
-            |session: &Session| is_for_failures || serves_queue(&session.queues, old.task.spec.action.queue.as_deref());
-        let is_known = remove.iter().any(|release| self.workers.contains_key(release));
+        let is_served = is_failure_job(&name) || old.is_served_by(&self.workers[&self.own]);
+        let is_known = remove.iter().any(|release| self.keeps(&name, *release));
         if is_known || old.job.count(&CallStage::WAITING) > 0 {
             self.reply.unknown.push(name.clone());
         }
-        if old.published.is_none() || is_known || !self.workers[&self.own].iter().any(serves) {
+        if old.published.is_none() || is_known || !is_served {
             return;
         }
         // Keep a job that an operator has paused or changed, so that a rollback finds it that way.
