@@ -5,6 +5,7 @@ use super::days::{DaySet, SelectedDays, YearKind, Years};
 use super::duration::parse_duration;
 use super::error::{ScheduleError, check_size, truncate_for_message};
 use super::times::{ALL_HOURS, TimesOfDay};
+use super::words;
 use crate::hash::{Fnv, splitmix64_finalize};
 
 /// Longest expression in bytes: enough for complete lists in all fields.
@@ -245,8 +246,10 @@ impl Field {
         })
     }
 
-    /// Parses a number or a name.
+    /// Parses a number, or a name that is short or written in full.
     fn parse_number(&self, text: &str) -> Option<u8> {
+        let is_full_name = words::WEEKDAYS.iter().chain(&words::MONTHS).any(|name| name.eq_ignore_ascii_case(text));
+        let text = if is_full_name { &text[..3] } else { text };
         if let Some(at) = self.names.iter().position(|name| *name == text) {
             // A field has at most twelve names, so the cast is lossless.
             return Some(self.least + at as u8);
