@@ -9,6 +9,8 @@ use unicode_width::UnicodeWidthStr as _;
 
 /// Maximum width of a cell, in characters; longer cells are cut.
 const CELL_CHARS_MAX: usize = 60;
+/// Columns that are never cut, because users copy their cells into the next command.
+const NAME_COLUMNS: [&str; 5] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER"];
 
 /// A table under construction.
 #[derive(Debug)]
@@ -49,8 +51,11 @@ impl Table {
 
     /// Adds a row.
     pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let cells = cells.into_iter().map(|cell| shortened_to(&escape_line(&cell), CELL_CHARS_MAX)).collect();
-        self.rows.push(cells);
+        let cells = cells.into_iter().zip(&self.rows[0]).map(|(cell, column)| {
+            let chars_max = if NAME_COLUMNS.contains(&column.as_str()) { usize::MAX } else { CELL_CHARS_MAX };
+            shortened_to(&escape_line(&cell), chars_max)
+        });
+        self.rows.push(cells.collect());
     }
 
     /// Returns the text, one line per row.
@@ -93,10 +98,10 @@ mod tests {
 
     #[test]
     fn columns_are_aligned_and_cut() {
-        let mut table = Table::new(&["ID", "NAME"]);
+        let mut table = Table::new(&["ID", "NOTE"]);
         table.add_row(["1".to_owned(), "ä".to_owned()]);
         table.add_row(["1000".to_owned(), "x".repeat(100)]);
-        let expected = format!("ID    NAME\n1     ä\n1000  {}…\n", "x".repeat(60));
+        let expected = format!("ID    NOTE\n1     ä\n1000  {}…\n", "x".repeat(60));
         assert_eq!(table.render(), expected);
     }
 
@@ -110,5 +115,11 @@ mod tests {
         ] {
             assert_eq!(escape_line(text), shown);
         }
+    }
+
+    #[test]
+    fn names_are_not_cut() {
+        let name = "indico.indico.modules.events.registration.tasks.delete_field_data";
+        assert_eq!(Table::format(["JOB"], [name], |name| [name.to_owned()]), format!("JOB\n{name}\n"));
     }
 }
