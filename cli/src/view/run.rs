@@ -44,6 +44,17 @@ fn format_progress(progress: &v1::Progress) -> String {
 
 /// Maximum number of characters of a call's arguments in a table, so that the reason beside them stays in view.
 const ARGUMENT_CHARS_MAX: usize = 40;
+/// Maximum number of characters of arguments or a result in the details of a run, so that the other details stay on the screen.
+const VALUE_CHARS_MAX: usize = 1000;
+
+/// Formats the arguments or the result of a run.
+fn format_value(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes.trim_ascii_end());
+    if text.chars().count() <= VALUE_CHARS_MAX {
+        return text.into_owned();
+    }
+    format!("{} ({} bytes; -o json shows all)", shortened_to(&text, VALUE_CHARS_MAX), bytes.len())
+}
 
 /// Formats runs as a table that usually fits into 100 terminal columns. If `is_of_one_task` is set, the NAME column is left out, because
 /// all runs belong to the same task. The calls of one job are shown with their keys and arguments.
@@ -57,21 +68,26 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
         (.., false) => &["NAME", "STARTED", "KEY"],
         _ => &["NAME", "STARTED"],
     };
+    // All rows use one time zone, so that their times can be compared.
+    let zone = match runs {
+        [first, others @ ..] if others.iter().all(|run| run.zone == first.zone) => first.zone.clone(),
+        _ => time::local_zone(),
+    };
     Table::format_without(hidden, header, runs, |run| {
         let call = run.call.clone().unwrap_or_default();
         let started = run.started_at_unix_ms;
         let started = started
-            .map(|started| time::format_omitting_same_date(started.into(), run.scheduled_at_unix_ms.into(), &run.zone));
+            .map(|started| time::format_omitting_same_date(started.into(), run.scheduled_at_unix_ms.into(), &zone));
         [
             or_dash(run.id.map(format_run_id)),
             or_dash(run.task_name.as_ref()),
             format_run_state(run),
-            time::format_instant_without_weekday(run.scheduled_at_unix_ms, &run.zone),
+            time::format_instant_without_weekday(run.scheduled_at_unix_ms, &zone),
             or_dash(started),
             or_dash(format_run_duration(run)),
             or_dash(call.key),
             shortened_to(&call.args_preview, ARGUMENT_CHARS_MAX),
-            time::localize_instants(&reason_or_progress(run), &run.zone),
+            time::localize_instants(&reason_or_progress(run), &zone),
         ]
     })
 }
@@ -103,7 +119,7 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
     let call = run.call.clone().unwrap_or_default();
     let arguments = match &details.args[..] {
         [] if call.args_bytes > 0 => format!("{}… ({} bytes)", call.args_preview, call.args_bytes),
-        whole => String::from_utf8_lossy(whole).into_owned(),
+        whole => format_value(whole),
     };
     let mut text = format_key_values(&[
         ("run", run.id.map(format_run_id)),
@@ -135,7 +151,7 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
                 )
             }),
         ),
-        ("result", Some(String::from_utf8_lossy(&details.result).trim_end().to_owned())),
+        ("result", Some(format_value(&details.result))),
         ("exit code", run.exit_code.map(|code| code.to_string())),
         ("processor time", run.usage.map(|usage| time::format_duration(usage.cpu_ms))),
         ("peak memory", run.usage.map(|usage| format_memory(usage.memory_peak_bytes))),
@@ -177,4 +193,25 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
         }
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_of_different_zones_are_shown_in_one_zone() {
+        let runs = ["Asia/Tokyo", "Europe/Zurich"].map(|zone| v1::Run { zone: zone.into(), ..Default::default() });
+        let table = format_run_table(&runs, false);
+        assert_eq!(table.lines().nth(1), table.lines().nth(2));
+        assert!(format_run_table(&runs[..1], false).contains("09:00 JST"));
+    }
+
+    #[test]
+    fn large_arguments_and_results_are_cut() {
+        let large = || vec![b'x'; 400_000].into();
+        let text = run_details(&v1::GetRunReply { args: large(), result: large(), ..Default::default() }, &[]);
+        assert_eq!(text.matches("x… (400000 bytes; -o json shows all)").count(), 2);
+        assert!(text.len() < 3 * VALUE_CHARS_MAX);
+    }
 }

@@ -65,7 +65,12 @@ pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone
 
 /// Rewrites the instants in a message to this machine's time zone.
 pub(crate) fn localize(text: &str) -> String {
-    localize_instants(text, jiff::tz::TimeZone::system().iana_name().unwrap_or("UTC"))
+    localize_instants(text, &local_zone())
+}
+
+/// Returns the name of this machine's time zone.
+pub(crate) fn local_zone() -> String {
+    jiff::tz::TimeZone::system().iana_name().unwrap_or("UTC").to_owned()
 }
 
 /// Converts all timestamps in `text` to the given time zone.
