@@ -35,15 +35,16 @@ def test_a_faulty_hook_is_reported_and_loses_no_call(app: Application, capfd: py
 
 
 def test_each_last_failure_reaches_its_hook_once_even_if_the_worker_has_died(app: Application) -> None:
-    app.settings |= {"hooks": True, "options": {"span": {"time_limit": "50ms"}}}
+    app.settings["hooks"] = True
     first = app.start_worker()
     lost = app.hold("lost", delivery="at-most-once")
     first.kill()
+    app.update("hold", time_limit="50ms")
     app.start_worker()
     expected = {
         f"hold {lost} lost": "",
         f"flaky {app.client.enqueue('flaky', {'tag': 'raised', 'failures': 9})} raised": "try 3 failed",
-        f"span {app.client.enqueue('span', {'tag': 'slow'})} slow": "time limit",
+        f"hold {app.client.enqueue('hold', {'tag': 'slow'})} slow": "time limit",
     }
     app.client.call("cancel", id=app.client.enqueue("mark", {"tag": "cancelled"}, delay="1h"))
     eventually("three hooks finish", lambda: app.job("on_failure")["finished"] == 3)

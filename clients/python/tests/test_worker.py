@@ -254,7 +254,8 @@ def test_reload_takes_new_code_and_outlasts_a_syntax_error(
     write_jobs(tmp_path, "app.job(name='old')(lambda: 1)")
     with testing.worker("edited:app", "--reload") as worker:
         write_jobs(tmp_path, "def")
-        eventually("the error", lambda: "SyntaxError" in capfd.readouterr().err)
+        # `capfd` has made stderr a file. Its `readouterr` would truncate that file, and lose what the worker writes meanwhile.
+        eventually("the error", lambda: b"SyntaxError" in os.pread(2, 2**20, 0))
         write_jobs(tmp_path, "app.job(name='newer')(lambda: 2)")
         assert client.wait(client.enqueue_calls([{"job": "edited.newer"}])[0], SOON).result == 2
     assert worker.returncode == 0
