@@ -13,10 +13,11 @@ import pytest
 import sample_jobs as jobs
 from clusters import SOON, Cluster, eventually
 from drivers import Process, is_alive
-from sqlalchemy import NullPool
+from sqlalchemy import MetaData, NullPool, create_engine, make_url
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from sched_client import Client, Handle, JobFailed, errors, testing
+from sched_client import App, Client, Handle, JobFailed, errors, testing
+from sched_client.outbox import Outbox
 
 pytestmark = pytest.mark.usefixtures("client")
 WORKER = [sys.executable, "-m", "sched_client", "worker"]
@@ -285,6 +286,12 @@ def test_a_relay_alone_sends_what_an_async_session_has_committed(client: Client,
     with Process([sys.executable, "-m", "sched_client", "relay", "edited:app"], {}, cwd=tmp_path) as relay:
         eventually("its run", lambda: job.find("k"))
         relay.stop()
+
+
+@pytest.mark.parametrize("dialect", ["mysql", "mariadb"])
+def test_the_outbox_has_room_for_large_calls_in_mysql(dialect: str) -> None:
+    table = Outbox(App("large"), create_engine("sqlite://"), MetaData()).table
+    assert table.c.document.type.compile(make_url(f"{dialect}://").get_dialect()()) == "LONGTEXT CHARACTER SET utf8mb4"
 
 
 def test_a_long_async_job_does_not_hold_up_the_next_process(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -126,18 +126,21 @@ class Outbox(BaseOutbox):
 
     def __init__(self, app: App, engine: Any, metadata: Any, *, queue: str | None = None) -> None:
         import sqlalchemy as sql
+        from sqlalchemy.dialects.mysql import LONGTEXT
 
         if not isinstance(engine, sql.engine.Engine):
             raise TypeError(f"engine: expected one from create_engine, not {type(engine).__name__}")
         super().__init__(app, engine.dialect.name == "postgresql", queue or app.name)
         self._engines = {True: engine, False: engine.execution_options(isolation_level="AUTOCOMMIT")}
         self._text = sql.text
+        # The type TEXT of MySQL holds only 64 KiB.
+        large = LONGTEXT(charset="utf8mb4")
         self.table = sql.Table(
             "sched_outbox",
             metadata,
             sql.Column("id", sql.BigInteger().with_variant(sql.Integer, "sqlite"), primary_key=True),
             sql.Column("app", sql.Text, nullable=False),
-            sql.Column("document", sql.Text, nullable=False),
+            sql.Column("document", sql.Text().with_variant(large, "mysql").with_variant(large, "mariadb"), nullable=False),
             sql.Column("created_at", sql.BigInteger, nullable=False),
             sql.Column("error", sql.Text),
             # The relay finds the table by the search path, whatever schema the application's tables have.
