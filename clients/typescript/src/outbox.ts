@@ -104,6 +104,8 @@ export class Outbox {
       try {
         const { rows } = await this.#pool.query(`SELECT id ${WAITING} LIMIT 1`, [this.#app.name]);
         if (rows.length === 0 || (await this.flush()) === 0) await sleep(POLL_INTERVAL_MS);
+        if (warnAt > 0) console.error("sched: the outbox of %s is relayed again", this.#app.name);
+        warnAt = 0;
       } catch (error) {
         if (now() >= warnAt) {
           warnAt = now() + AGE_MS_MAX;

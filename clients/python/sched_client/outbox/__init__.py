@@ -102,6 +102,9 @@ class BaseOutbox(ABC):
                 with self._connect(in_transaction=False) as execute:
                     has_rows = execute(f"SELECT id {self._own_rows} AND error IS NULL ORDER BY id LIMIT 1")
                 pause = 0 if has_rows and self.flush() else POLL_INTERVAL
+                if warn_at:
+                    warn_at = 0
+                    log.warning("the outbox of %s is relayed again", self._app.name)
             except Exception as error:
                 pause = ERROR_PAUSE
                 if time.monotonic() >= warn_at:

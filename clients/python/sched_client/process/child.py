@@ -201,7 +201,7 @@ class Runner:
         if not (named := re.match(f"{self._app.name}/([^/]+)/", start.get("name", ""))):
             raise GiveUp(f"the task is neither a job nor a schedule of {self._app.name}")
         own = {"job": f"{self._app.name}.{named[1]}", "request_id": f"outbox:run-{start['run']}"}
-        print("enqueued", *self._app.client.enqueue_calls([json.loads(start["payload"]["call"]) | own]))
+        print(f"{start['name']} has enqueued run", *self._app.client.enqueue_calls([json.loads(start["payload"]["call"]) | own]))
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Runs a coroutine on the same event loop as the ``async`` jobs, because their connection pools are bound to that loop."""

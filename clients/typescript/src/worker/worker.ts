@@ -229,7 +229,7 @@ export class Worker {
     const [app, job, schedule] = name?.split("/") ?? [];
     if (app !== this.#app.name || !schedule) throw new SchedError(`the task is neither a job nor a schedule of ${this.#app.name}`);
     const call = { ...JSON.parse((payload as { call: string }).call), job: `${app}.${job}`, request_id: `outbox:run-${run}` };
-    console.log("enqueued", ...(await this.#app.backend.send([JSON.stringify(call)])));
+    console.log("%s has enqueued run", name, ...(await this.#app.backend.send([JSON.stringify(call)])));
   }
 }
 
