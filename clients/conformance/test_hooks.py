@@ -90,6 +90,22 @@ def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(app:
     assert "hold: exceeded its time limit" in texts[0] and texts[1:] == [f"try {number} failed" for number in (1, 2, 3)]
 
 
+def test_sentry_gets_equal_failures_of_different_runs_and_groups_them_as_usual(app: Application, sentry: list[Any]) -> None:
+    app.start_worker()
+    calls = [app.client.enqueue("give_up") for _ in range(4)]
+    eventually("the events", lambda: len(sentry) >= len(calls))
+    assert {event["tags"]["run"]: event.get("fingerprint") for event in sentry} == dict.fromkeys(calls)
+
+
+@pytest.mark.parametrize("language", ["typescript"])
+def test_uncaught_errors_fail_their_jobs_beside_sentry_and_each_reaches_it(app: Application, sentry: list[Any]) -> None:
+    app.start_worker()
+    kinds = ("forget_await", "throw_in_callback", "throw_in_callback")
+    calls = [app.client.enqueue("misbehave", {"kind": kind}, tries=1) for kind in kinds]
+    assert all("uncaught" in app.wait_for_end(call, "FAILED")["reason"] for call in calls)
+    eventually("the events", lambda: {event["tags"]["run"] for event in sentry if "message" in event} == set(calls))
+
+
 def test_one_trace_leads_from_a_request_into_each_try_in_the_other_language(app: Application) -> None:
     app.settings["opentelemetry"] = True
     app.start_worker()

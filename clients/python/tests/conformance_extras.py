@@ -60,7 +60,7 @@ def add_hooks(app, settings, record):
 def add_sentry(app, settings, record):
     import sentry_sdk
 
-    assert sentry_sdk.VERSION[0] == ("2" if settings["has_older_packages"] else "3")
+    assert sentry_sdk.VERSION[0] == ("2" if settings.get("has_older_packages") else "3")
     sentry_sdk.init(dsn=settings["sentry"], traces_sample_rate=1, auto_enabling_integrations=False, http_proxy="")
     integrations.use_sentry(app)
 

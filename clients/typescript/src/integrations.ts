@@ -7,9 +7,13 @@ import type { Headers } from "./hooks.js";
 /** The parts of an SDK that a hook uses. Their types would make the SDK a dependency. */
 type Sdk<Parts extends string> = Record<Parts, any>;
 type Sentry = Sdk<"getTraceData" | "withIsolationScope" | "continueTrace" | "startSpan" | "captureException" | "captureMessage">;
+type SentryScope = Sdk<"setTags" | "setFingerprint" | "addEventProcessor">;
 type OpenTelemetry = Sdk<"trace" | "context" | "propagation" | "ROOT_CONTEXT" | "SpanKind" | "SpanStatusCode">;
 
-/** The start of a failure's reason if the handler has thrown. */
+/**
+ * The start of a failure's reason if the handler has thrown. An uncaught error in a callback does not match, because @sentry/node 11
+ * captures only the first such error of a process.
+ */
 const THROWN = /^(thrown )?[\w$]+( in .+ \(.*\))?: /;
 
 /**
@@ -28,7 +32,8 @@ export function useSentry(app: App, sentry: Sentry): void {
       sentry.captureException(Retry.causeOf(error));
       throw error;
     };
-    return sentry.withIsolationScope((scope: Sdk<"setTags">) => {
+    return sentry.withIsolationScope((scope: SentryScope) => {
+      avoidDeduplication(scope, context.assignment.attempt);
       scope.setTags({ job: name, run: context.run, try: context.tryNumber });
       const trace = { sentryTrace: context.headers["sentry-trace"], baggage: context.headers.baggage };
       return sentry.continueTrace(trace, () => sentry.startSpan({ name, op: "queue.process" }, () => next().catch(capture)));
@@ -37,6 +42,18 @@ export function useSentry(app: App, sentry: Sentry): void {
   app.onFailure(({ job, run, reason }) => {
     const tags = { job: `${app.name}.${job}`, run };
     if (!THROWN.test(reason)) sentry.captureMessage(`${tags.job}: ${reason}`, { level: "error", tags });
+  });
+}
+
+/**
+ * Makes the events of an attempt differ from all others, because @sentry/node 11 drops an event that equals the previous one, however old.
+ * A scope's processors run after that comparison, so the mark does not reach the server, where it would split the issue.
+ */
+function avoidDeduplication(scope: SentryScope, mark: string): void {
+  scope.setFingerprint([mark]);
+  scope.addEventProcessor((event: { fingerprint?: string[] }) => {
+    const own = event.fingerprint?.filter((part) => part !== mark);
+    return { ...event, fingerprint: own?.length ? own : undefined };
   });
 }
 

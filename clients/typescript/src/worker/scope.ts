@@ -45,6 +45,15 @@ export function watchProcess(): void {
     if (scope) process.once("uncaughtException", () => scope.contain(error));
     else fatalError = error;
   });
+  // A rejection does not become an uncaught error if anything listens for it, as Sentry does. A listener of our own would have the same
+  // effect on the rest of the program, so watch the event without one.
+  const emitter: NodeJS.EventEmitter = process;
+  const emit = emitter.emit;
+  emitter.emit = (event, ...args) => {
+    const hasListeners = emit.call(process, event, ...args);
+    if (hasListeners && event === "unhandledRejection") scopes.getStore()?.contain(args[0]);
+    return hasListeners;
+  };
 }
 
 /**
