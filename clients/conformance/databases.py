@@ -19,7 +19,8 @@ PROGRAMS = [*sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb")), REPOSITOR
 def postgresql_server() -> Iterator[str]:
     # PostgreSQL refuses to run as root, and another user cannot enter the folders of pytest.
     with tempfile.TemporaryDirectory(prefix="sched-postgresql-") as folder:
-        if user := "nobody" if os.geteuid() == 0 else None:
+        user = "nobody" if os.geteuid() == 0 else None
+        if user:
             shutil.chown(folder, user)
         options = {"user": user, "cwd": folder, "stdout": subprocess.DEVNULL, "start_new_session": True}
         subprocess.run([PROGRAMS / "initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-sync", "data"], check=True, **options)

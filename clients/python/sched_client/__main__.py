@@ -39,7 +39,7 @@ def parse_command_line() -> Callable[[], int]:
     add("--label", metavar="K=V", action="append", default=[], help="label for the policies require and prefer; may be repeated")
     add("--grace", metavar="SECONDS", type=float, default=20, help="time for running jobs after SIGTERM [default: 20]")
     add("--max-jobs", metavar="N", type=int, help="replace a process after this many jobs [default: no limit]")
-    add("--max-memory", metavar="MIB", type=int, help="replace a process that has more after a job [default: when it has doubled]")
+    add("--max-memory", metavar="MIB", type=int, help="replace a process above this size after a job [default: when it has doubled]")
     add("--reload", action="store_true", help="start again when a Python file below this folder changes; for development")
     flags = verbs.parse_args()
     if flags.verb == "relay":

@@ -79,7 +79,7 @@ def use_opentelemetry(app: App) -> None:
         try:
             with start_span("process", f"{app.name}.{context.job}", trace.SpanKind.CONSUMER) as span:
                 span.set_attribute("messaging.message.id", context.run)
-                # A snooze is no error of the span. The worker still gets it, because a hook cannot swallow an exception.
+                # A snooze must not mark the span as failed. The worker still gets the snooze, because a hook cannot swallow an exception.
                 with suppress(Snooze):
                     yield
         finally:

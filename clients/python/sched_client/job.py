@@ -33,7 +33,7 @@ ASYNC_REQUESTS_MAX = 32
 #: Initial and maximum poll interval of ``aresult``. That method polls, because a long wait would occupy one of the ``ASYNC_REQUESTS_MAX``
 #: request threads.
 RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
-#: Tries that an occurrence of a schedule has for its enqueue.
+#: Maximum number of tries to enqueue a scheduled call.
 SCHEDULE_TRIES = 10
 
 

@@ -10,7 +10,7 @@ import { decode, encode, type Schema, UnfitArguments } from "./values.js";
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
 const NOT_STORED = "the job has finished, but its result is not stored";
-/** Tries that an occurrence of a schedule has for its enqueue. */
+/** Maximum number of tries to enqueue a scheduled call. */
 const SCHEDULE_TRIES = 10;
 
 export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;

@@ -27,7 +27,7 @@ pub struct WorkerRequirements {
     /// How the run is kept apart from other runs. Set only if the run is suspected of having crashed its earlier workers.
     pub isolation: Option<Isolation>,
     /// For a run of a job, the releases that know the job. Other runs go to an application's workers only if they require
-    /// its label, as the schedules do that a library makes at run time.
+    /// the label `app`. Schedules that a library creates at run time do so.
     pub releases: Option<Vec<ReleaseId>>,
 }
 
