@@ -22,8 +22,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 tracing::info!(error = %e, %task, "sweep postponed");
                 sleep(RETRY_DELAY).await;
             }
-            // Leave the nodes time for other work. A follower that falls behind would be slow to take over.
-            sleep(began.elapsed() / 2).await;
+            // Leave two thirds of the time to other work. A call of another job needs several log entries, and each could wait for a step.
+            // A follower that falls behind would also be slow to take over.
+            sleep(2 * began.elapsed()).await;
         }
     }
 }
