@@ -124,12 +124,9 @@ impl SendWindow {
             // The window at most doubles, because buffers make a short reply look fast.
             let growth = TRANSFER_TIME.div_duration_f64(now - sent_at).min(2.0);
             let estimate = (bytes as f64 * growth) as usize;
-            self.bytes = match is_listed(&key) {
-                // A quick reply may have been small only because few runs were waiting.
-                true if growth >= 1.0 => self.bytes.max(estimate),
-                true => estimate,
-                false => 0,
-            };
+            // A quick reply does not shrink the window, because it may have been small only for lack of waiting runs.
+            let least = if growth >= 1.0 { self.bytes } else { 0 };
+            self.bytes = if is_listed(&key) { estimate.max(least) } else { 0 };
         }
     }
 
