@@ -5,12 +5,17 @@
 
 use crate::table::{Table, escape_line};
 use sched_core::task::POLICIES;
-use sched_core::text::mask_passwords;
+use sched_core::text::{mask_passwords, shortened_to};
 use sched_document::view::{AppliedTaskView, TaskDetails};
 use sched_document::{Document, fields, name};
-use sched_proto::show::{State, decode_task_spec, next_run_time};
+use sched_proto::show::{Condition, State, decode_task_spec, next_run_time};
 use sched_proto::v1;
 use std::fmt::{Display, Write as _};
+
+/// Width of the table of tasks, unless the user asks for the wide format.
+const LIST_COLUMNS: usize = 100;
+/// Length of the action that stands in for a missing name. Usual names are about as long.
+const ACTION_CHARS_MAX: usize = 30;
 
 /// Formats a value for a table cell. A missing or empty value becomes `-`.
 pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
@@ -46,11 +51,6 @@ fn format_handle_state(task: &v1::TaskReply) -> String {
     format_state(or_dash((task.state() != v1::TaskState::Unspecified).then(|| State(task.state()))), task.paused)
 }
 
-fn format_task_state(task: &v1::Task) -> String {
-    let state = if task.waiting { "WAITING".to_owned() } else { State(task.state()).to_string() };
-    format_state(state, task.pause.is_some())
-}
-
 /// Formats a task's next run time. If a calendar blocks that time, the text gives the next allowed time and names the calendar.
 fn format_next_run(task: &v1::TaskReply) -> Option<String> {
     let next = time::format_instant(next_run_time(task.next_run), &task.zone);
@@ -67,30 +67,37 @@ fn format_state(state: impl Display, paused: bool) -> String {
 }
 
 /// Formats a table of tasks, and below it a table of jobs. They have a namespace column only if the tasks are in different namespaces.
-pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool) -> String {
+pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool, has_hosts: bool) -> String {
     let namespace = |task: &v1::Task| task.spec.as_ref().map(|spec| spec.namespace.clone()).unwrap_or_default();
     let has_namespaces = tasks.windows(2).any(|pair| namespace(&pair[0]) != namespace(&pair[1]));
-    let hidden: &[&str] = if has_namespaces { &[] } else { &["NAMESPACE"] };
+    let optional = [("NAMESPACE", has_namespaces), ("HOST", has_hosts), ("LAST", is_wide), ("ACTION", is_wide)];
+    let hidden = optional.map(|(column, is_shown)| if is_shown { "" } else { column });
     let jobs: Vec<_> = tasks.iter().filter_map(|task| Some((task, job::calls_of(task)?))).collect();
     let others = tasks.iter().filter(|task| job::calls_of(task).is_none());
-    let header = ["ID", "NAMESPACE", "NAME", "STATE", "LAST", "NEXT RUN", "SCHEDULE", "ACTION"];
-    let task_table = Table::format_without(hidden, header, others, |task| {
+    let header = ["ID", "HOST", "NAMESPACE", "NAME", "STATE", "LAST", "NEXT RUN", "SCHEDULE", "ACTION"];
+    let mut task_table = Table::format_without(&hidden, header, others, |task| {
         let handle = v1::TaskReply::from(task);
         let schedule = decode_task_spec(task).map(|spec| spec.schedule.to_string()).unwrap_or_default();
         [
             task.id.to_string(),
+            or_dash(task.host()),
             namespace(task),
-            or_dash(handle.name.as_ref()),
-            format_task_state(task),
+            handle.name.clone().unwrap_or_else(|| format!("({})", shortened_to(&task.action_line(), ACTION_CHARS_MAX))),
+            Condition::of(task).to_string(),
             or_dash(task.recent().find(|outcome| *outcome != v1::Mark::Skipped).map(State)),
             if is_wide { or_dash(next_run_time(task.next_run)) } else { or_dash(format_next_run(&handle)) },
             if is_wide { schedule } else { time::localize_instants(&schedule, &handle.zone) },
             task.action_line(),
         ]
     });
+    if !is_wide {
+        // No row is cut shorter than the header, so only the last column loses text. The ellipsis takes one column.
+        let width = task_table.find('\n').unwrap_or(0).max(LIST_COLUMNS - 1);
+        task_table = task_table.lines().map(|line| shortened_to(line, width) + "\n").collect();
+    }
     let header =
         ["ID", "NAMESPACE", "JOB", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "ENDS/MIN", "WORKERS"];
-    let job_table = Table::format_without(hidden, header, &jobs, |&(task, job)| {
+    let job_table = Table::format_without(&hidden, header, &jobs, |&(task, job)| {
         [
             task.id.to_string(),
             namespace(task),
@@ -146,7 +153,7 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         ("id", some(&task.id.to_string())),
         ("name", spec.name),
         ("namespace", Some(spec.namespace)),
-        ("state", Some(format_task_state(task))),
+        ("state", Some(Condition::of(task).to_string())),
         ("paused", pause),
         (
             "schedule",

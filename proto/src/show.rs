@@ -8,7 +8,7 @@ mod action;
 pub use action::{format_action, shell_quote};
 
 use crate::convert::from_wire;
-use crate::v1;
+use crate::v1::{self, TaskState};
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -88,6 +88,62 @@ states! {
     ApplyResult "APPLY_RESULT_" to_lowercase,
 }
 
+/// The state of a task as the dashboard and the tables of `schedcli` show it. States that need attention sort first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Condition {
+    /// The task has failed, and has not recovered yet.
+    Failing,
+    /// The task is spooled, or no worker has its due run.
+    Waiting,
+    /// A worker has a run of the task.
+    Running,
+    /// The task starts nothing until it is resumed.
+    Paused,
+    /// Nothing is wrong.
+    Ok,
+    /// The task has not run yet.
+    New,
+    /// The task has ended without success.
+    Failed,
+    /// The task has ended.
+    Finished,
+    /// The task was removed.
+    Dequeued,
+}
+
+impl Condition {
+    /// Returns the state of a task.
+    pub fn of(task: &v1::Task) -> Self {
+        match task.state() {
+            _ if task.pause.is_some() => Self::Paused,
+            _ if task.failing_since_unix_ms.is_some() => Self::Failing,
+            _ if task.job.as_ref().is_some_and(|job| job.running > 0) => Self::Running,
+            _ if task.job.as_ref().is_some_and(|job| job.waiting > 0) => Self::Waiting,
+            TaskState::Running if !task.waiting => Self::Running,
+            TaskState::Running | TaskState::Spooled => Self::Waiting,
+            TaskState::Failed => Self::Failed,
+            TaskState::Finished => Self::Finished,
+            TaskState::Terminated => Self::Dequeued,
+            _ if task.runs_created == 0 => Self::New,
+            TaskState::Queued | TaskState::Unspecified => Self::Ok,
+        }
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_uppercase())
+    }
+}
+
+/// Sorts tasks for people: failing tasks first, then by namespace and name. Tasks without a name follow the named ones.
+pub fn sort_failing_first(tasks: &mut [v1::Task]) {
+    tasks.sort_by_cached_key(|task| {
+        let name = task.spec.as_ref().map(|spec| (spec.name.is_none(), spec.namespace.clone(), spec.name.clone()));
+        (Condition::of(task) != Condition::Failing, name)
+    });
+}
+
 /// Formats a run id as `task:number`.
 pub fn format_run_id(run: v1::RunId) -> String {
     format!("{}:{}", run.task, run.number)
@@ -155,6 +211,12 @@ pub fn decode_task_spec(task: &v1::Task) -> Option<TaskSpec> {
 }
 
 impl v1::Task {
+    /// Returns the server that the task is tied to, which is the value of the required label `host`.
+    pub fn host(&self) -> Option<String> {
+        let mut required = self.spec.as_ref()?.policy.iter().filter(|policy| policy.key == "require");
+        required.find_map(|label| label.value.strip_prefix("host=")).map(str::to_owned)
+    }
+
     /// Returns a one-line summary of the task's action.
     pub fn action_line(&self) -> String {
         self.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()).map(format_action).unwrap_or_default()

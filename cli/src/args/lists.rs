@@ -7,19 +7,28 @@ use sched_document::request;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  schedcli list backup\n  schedcli list --failing --label team=billing")]
 pub(crate) struct ListTasksArgs {
-    /// Only tasks in this state, as the column STATE shows it; may be repeated
+    /// Only tasks in this state; may be repeated
     #[arg(long, value_name = "S", ignore_case = true)]
     pub(crate) state: Vec<TaskStateArg>,
+    /// Group the table by server: the label `host` that a task requires
+    #[arg(long)]
+    pub(crate) by_host: bool,
     #[command(flatten)]
     pub(crate) request: request::ListTasks,
     #[command(flatten)]
     pub(crate) page: Paging,
 }
 
-/// Values of the STATE column in the task list. The aliases are synonyms that users are likely to type.
+/// Values of the STATE column in the task list, and states of the API. The aliases are synonyms that users are likely to type.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 #[value(rename_all = "UPPER")]
 pub(crate) enum TaskStateArg {
+    /// Has run, and nothing is wrong
+    Ok,
+    /// Has not run yet
+    New,
+    /// Has failed, and has not recovered yet
+    Failing,
     /// Accepted while the scheduler was shut down
     Spooled,
     /// Waits for its time, for another task, or to be triggered

@@ -15,7 +15,7 @@ use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_document::view::{TaskDetails, list_occurrences_newest_first};
 use sched_proto::convert::to_wire;
-use sched_proto::show::decode_task_spec;
+use sched_proto::show::{Condition, decode_task_spec, sort_failing_first};
 use sched_proto::v1::TaskState;
 
 /// Maximum number of times to read a task's ledger if it keeps changing between reads. At this limit, the latest result is shown.
@@ -151,8 +151,10 @@ pub(super) async fn get(cluster: &CommandContext, args: &TaskOrRunArg) -> Result
 fn to_task_states(word: TaskStateArg) -> &'static [TaskState] {
     match word {
         TaskStateArg::Spooled => &[TaskState::Spooled],
-        TaskStateArg::Queued => &[TaskState::Queued],
-        TaskStateArg::Running | TaskStateArg::Waiting => &[TaskState::Running],
+        TaskStateArg::Queued | TaskStateArg::Ok | TaskStateArg::New => &[TaskState::Queued],
+        TaskStateArg::Running => &[TaskState::Running],
+        TaskStateArg::Waiting => &[TaskState::Spooled, TaskState::Running],
+        TaskStateArg::Failing => &[TaskState::Queued, TaskState::Running, TaskState::Failed, TaskState::Finished],
         TaskStateArg::Paused => &[TaskState::Spooled, TaskState::Queued, TaskState::Running],
         TaskStateArg::Failed => &[TaskState::Failed],
         TaskStateArg::Finished => &[TaskState::Finished],
@@ -165,7 +167,10 @@ fn matches_state_filter(task: &v1::Task, word: TaskStateArg) -> bool {
     to_task_states(word).contains(&task.state())
         && match word {
             TaskStateArg::Running => !task.waiting,
-            TaskStateArg::Waiting => task.waiting,
+            TaskStateArg::Waiting => task.waiting || task.state() == TaskState::Spooled,
+            TaskStateArg::Ok => Condition::of(task) == Condition::Ok,
+            TaskStateArg::New => Condition::of(task) == Condition::New,
+            TaskStateArg::Failing => Condition::of(task) == Condition::Failing,
             TaskStateArg::Paused => task.pause.is_some(),
             _ => true,
         }
@@ -187,8 +192,15 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     };
     let is_wanted =
         |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
-    let tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
-    cluster.print(&tasks, |tasks| view::format_task_table(tasks, cluster.global.output == Format::Wide))
+    let mut tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
+    // Programs get the order of the API.
+    if cluster.global.output.is_human_readable() {
+        sort_failing_first(&mut tasks);
+    }
+    if args.by_host {
+        tasks.sort_by_key(v1::Task::host);
+    }
+    cluster.print(&tasks, |tasks| view::format_task_table(tasks, cluster.global.output == Format::Wide, args.by_host))
 }
 
 /// Returns the name of the task's time zone. An empty string means UTC.

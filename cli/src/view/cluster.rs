@@ -55,7 +55,7 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
     }
     rows.push(("PROBLEM", (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted))));
     rows.extend([
-        ("tasks", format_counts(&[(status.spooled, "spooled"), (status.waiting, "waiting")])),
+        ("tasks", format_counts(&[(status.spooled, "spooled"), (status.waiting, "scheduled")])),
         (
             "runs",
             format_counts(&[

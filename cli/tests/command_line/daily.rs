@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 #[tokio::test]
-async fn list_shows_last_results_and_waiting_tasks() {
+async fn list_shows_failing_and_waiting_tasks() {
     let cluster = start_node_with_slots(1).await;
     run_ok(&cluster, "enqueue --name backup-db --manual --sample fail").await;
     run_ok(&cluster, "enqueue --queue shop").await;
     assert_eq!(run(&cluster, "run backup-db --wait").await.code, 1);
     for line in ["list backup", "list --failing"] {
         let list = run_ok(&cluster, line).await;
-        assert!(list.contains("QUEUED  FAILED") && !list.contains("shop"), "{list}");
+        assert!(list.contains("backup-db  FAILING") && !list.contains("shop"), "{list}");
     }
     assert_contains_all(&run_ok(&cluster, "list").await, &["WAITING", "shop"]);
     assert_contains_all(&run_ok(&cluster, "explain 2").await, &["is WAITING."]);
@@ -66,4 +66,22 @@ async fn edited_task_is_stored_and_a_refused_text_is_kept() {
     edit(meanwhile).await.expect_failure(1, &["generation", "is kept"]);
     assert_eq!(run_json(&cluster, "get x -o json").await["owner"], "bob");
     assert_eq!(folder.path().read_dir().expect("a folder").count(), 4, "the editor and three texts");
+}
+
+#[tokio::test]
+async fn list_fits_100_columns_and_sorts_by_failure_name_and_host() {
+    let cluster = start_node_with_slots(1).await;
+    for (user, host) in [("postgres", "web1"), ("backup", "web2")] {
+        let schedule = "--cron '5,15,25,35,45,55 2 29 2 *' --tz America/Los_Angeles";
+        let task = format!("--name web1.{user}~pg_dump-shop --require host={host}");
+        run_ok(&cluster, &format!("enqueue {task} {schedule} -- pg_dump shop")).await;
+    }
+    run_ok(&cluster, "enqueue --name zip --manual --sample fail").await;
+    assert_eq!(run(&cluster, "run zip --wait").await.code, 1);
+    for (flags, ids) in [("", "321"), (" --by-host", "312"), (" --state new", "21"), (" --state failing", "3")] {
+        let list = run_ok(&cluster, &format!("list{flags}")).await;
+        assert_eq!(list.lines().skip(1).map(|line| &line[..1]).collect::<String>(), ids, "{list}");
+        assert!(list.lines().all(|line| line.chars().count() <= 100), "{list}");
+    }
+    assert_contains_all(&run_ok(&cluster, "list -o wide").await, &["FAILING  FAILED", "pg_dump shop"]);
 }

@@ -28,6 +28,7 @@ fn control_characters_in_user_text_are_escaped() {
         let mut shown = 0;
         for verb in [
             &["list"][..],
+            &["list", "-o", "wide"],
             &["get", "job"],
             &["explain", "job"],
             &["explain", "job:1"],

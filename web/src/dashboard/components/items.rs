@@ -11,9 +11,9 @@ use sched_core::run::queue::display_name;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_core::text::strip_escape_sequences;
-use sched_proto::show::{State, decode_task_spec, format_run_id};
+use sched_proto::show::{Condition, State, decode_task_spec, format_run_id};
 use sched_proto::v1::next_run::Next;
-use sched_proto::v1::{self, RunState, TaskState};
+use sched_proto::v1::{self, RunState};
 
 /// CSS class for states that need attention.
 const ATTENTION_CLASS: &str = "failed";
@@ -42,50 +42,15 @@ pub(crate) fn task_name(task: &v1::Task) -> String {
     display_name(name, TaskId(task.id))
 }
 
-/// The state of a task as the dashboard shows it. States that need attention sort first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Condition {
-    Failing,
-    Waiting,
-    Running,
-    Paused,
-    Ok,
-    /// The task has not run yet.
-    New,
-    Failed,
-    Finished,
-    Dequeued,
-}
-
-impl Condition {
-    pub(crate) fn of(task: &v1::Task) -> Self {
-        match task.state() {
-            _ if task.pause.is_some() => Self::Paused,
-            _ if task.failing_since_unix_ms.is_some() => Self::Failing,
-            _ if task.job.as_ref().is_some_and(|job| job.running > 0) => Self::Running,
-            _ if task.job.as_ref().is_some_and(|job| job.waiting > 0) => Self::Waiting,
-            TaskState::Running if !task.waiting => Self::Running,
-            TaskState::Running | TaskState::Spooled => Self::Waiting,
-            TaskState::Failed => Self::Failed,
-            TaskState::Finished => Self::Finished,
-            TaskState::Terminated => Self::Dequeued,
-            _ if task.runs_created == 0 => Self::New,
-            TaskState::Queued | TaskState::Unspecified => Self::Ok,
-        }
-    }
-
-    pub(crate) fn label_and_class(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Failing => ("FAILING", ATTENTION_CLASS),
-            Self::Waiting => ("WAITING", "waiting"),
-            Self::Running => ("RUNNING", "running"),
-            Self::Paused => ("PAUSED", "paused"),
-            Self::Ok => ("OK", "well"),
-            Self::New => ("NEW", INACTIVE_CLASS),
-            Self::Failed => ("FAILED", ATTENTION_CLASS),
-            Self::Finished => ("FINISHED", INACTIVE_CLASS),
-            Self::Dequeued => ("DEQUEUED", INACTIVE_CLASS),
-        }
+/// Returns the CSS class for a task's state.
+pub(crate) fn condition_class(condition: Condition) -> &'static str {
+    match condition {
+        Condition::Failing | Condition::Failed => ATTENTION_CLASS,
+        Condition::Waiting => "waiting",
+        Condition::Running => "running",
+        Condition::Paused => "paused",
+        Condition::Ok => "well",
+        _ => INACTIVE_CLASS,
     }
 }
 
@@ -148,6 +113,7 @@ pub(crate) struct TaskRow {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) namespace: String,
+    pub(crate) host: String,
     pub(crate) strip: String,
     /// Empty unless the task is a job.
     pub(crate) figures: Vec<Figure>,
@@ -157,13 +123,13 @@ pub(crate) struct TaskRow {
     /// Each label, with the URL that lists all tasks with that label.
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) usual: String,
-    pub(crate) state: &'static str,
+    pub(crate) state: Condition,
     pub(crate) kind: &'static str,
 }
 
 impl TaskRow {
     pub(crate) fn new(request: &PageRequest, task: &v1::Task) -> Self {
-        let (state, kind) = Condition::of(task).label_and_class();
+        let state = Condition::of(task);
         let relative = |at: Option<i64>| at.map(|at| request.clock.relative_html(at)).unwrap_or_default();
         let labels = task.spec.iter().flat_map(|spec| &spec.labels).map(|(key, value)| {
             let label = format!("{key}={value}");
@@ -174,6 +140,7 @@ impl TaskRow {
             id: task.id,
             name: task_name(task),
             namespace: non_default_namespace(task),
+            host: task.host().unwrap_or_default(),
             strip: draw_history_strip(&task.recent),
             figures: task.job.iter().flat_map(|job| job_figures(job, request.clock.now)).collect(),
             schedule: decode_task_spec(task).map(|spec| describe_schedule_of(request, &spec)).unwrap_or_default(),
@@ -182,7 +149,7 @@ impl TaskRow {
             labels: labels.collect(),
             usual: task.usual_ms.map(format_duration).unwrap_or_default(),
             state,
-            kind,
+            kind: condition_class(state),
         }
     }
 }

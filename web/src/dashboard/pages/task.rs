@@ -5,7 +5,7 @@ use crate::dashboard::components::{
     charts::{DAY_MS, Occurrence, draw_calls_chart, draw_durations},
     fields::Fields,
     format::{Html, ViewerClock, escape, format_duration, format_number, link_addresses},
-    items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id},
+    items::{RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id},
     renders::PageContent,
     request::PageRequest,
     run_form::RunForm,
@@ -21,7 +21,7 @@ use sched_core::task::{catch_panic, compile_schedule};
 use sched_core::text::mask_passwords;
 use sched_document::name;
 use sched_proto::action::Action;
-use sched_proto::show::{State, decode_task_spec, format_action, format_run_id};
+use sched_proto::show::{Condition, State, decode_task_spec, format_action, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, LedgerFact, RunState};
 

@@ -3,7 +3,7 @@
 use crate::dashboard::components::{
     fields::Fields,
     format::{Html, format_count, format_number, link},
-    items::{Condition, TaskRow, last_end, next_start, task_name},
+    items::{TaskRow, condition_class, last_end, next_start, task_name},
     renders::PageContent,
     request::PageRequest,
     search::{Search, build_tasks_request},
@@ -13,6 +13,7 @@ use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
 use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::show::{Condition, sort_failing_first};
 use sched_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,10 +41,11 @@ struct Page {
     namespaces: BTreeSet<String>,
     sorting: Sorting,
     count: String,
-    /// Number of tasks in each condition, such as failing or paused. Empty if only a part of the list was read.
-    conditions: BTreeMap<Condition, usize>,
+    /// Number of tasks in each condition, which comes with its CSS class. Empty if only a part of the list was read.
+    conditions: BTreeMap<(Condition, &'static str), usize>,
     filter: String,
     rows: Vec<TaskRow>,
+    has_hosts: bool,
     has_exact_count: bool,
     all_count: String,
     more: Html,
@@ -65,6 +67,10 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         reply = request.read_local(call(&fields)).await?;
     }
     let sorting = Sorting::new("tasks", &fields);
+    // The other tabs have orders of their own. Sorting by a column is stable, so failing tasks also come first for each host.
+    if !fields.has("show") {
+        sort_failing_first(&mut reply.tasks);
+    }
     sort_tasks(&sorting, &mut reply.tasks);
     let (shown, mut more) = sorting.page(&reply.tasks, &reply.cursor);
     let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(request, task)).collect();
@@ -95,6 +101,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         // Add the current time to the filter, so that an action on all matching tasks skips tasks that are newer than this page.
         filter: fields.with("cursor", "").with("before", &request.clock.now.to_string()).to_query(),
         rows,
+        has_hosts: reply.tasks.iter().any(|task| task.host().is_some()),
         has_exact_count: all.is_some(),
         all_count: all.map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
         more,
@@ -106,6 +113,7 @@ fn sort_tasks(sorting: &Sorting, tasks: &mut [v1::Task]) {
     match sorting.column.as_str() {
         "name" => sorting.sort(tasks, |task| Some(task_name(task))),
         "state" => sorting.sort(tasks, |task| Some(Condition::of(task))),
+        "host" => sorting.sort(tasks, v1::Task::host),
         "last" => sorting.sort(tasks, last_end),
         "next" => sorting.sort(tasks, next_start),
         "usual" => sorting.sort(tasks, |task| task.usual_ms),
@@ -113,10 +121,11 @@ fn sort_tasks(sorting: &Sorting, tasks: &mut [v1::Task]) {
     }
 }
 
-fn count_conditions(tasks: &[v1::Task]) -> BTreeMap<Condition, usize> {
+fn count_conditions(tasks: &[v1::Task]) -> BTreeMap<(Condition, &'static str), usize> {
     let mut counts = BTreeMap::new();
     for task in tasks {
-        *counts.entry(Condition::of(task)).or_default() += 1;
+        let state = Condition::of(task);
+        *counts.entry((state, condition_class(state))).or_default() += 1;
     }
     counts
 }
