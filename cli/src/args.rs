@@ -81,8 +81,8 @@ pub(crate) fn command() -> clap::Command {
 }
 
 /// Rejects `--namespace` for verbs that ignore it. Otherwise, `clear-spool -n shop` would unexpectedly clear the spool of every namespace.
-/// The variable `SCHED_NAMESPACE` is only a default, so it is always accepted.
-pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, clap::Error> {
+/// The variable `SCHED_NAMESPACE` is only a default, so it is always accepted. It is ignored for roles that no namespace can limit.
+pub(crate) fn check_namespace_flag(mut cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, clap::Error> {
     use Verb::*;
     let has_effect = match &cli.verb {
         Next(next) => next.schedule.0.has(name::SCHEDULE_CALENDARS),
@@ -107,7 +107,16 @@ pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Resu
         | Completions { .. } => false,
         _ => true,
     };
-    if has_effect || matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine) {
+    let role = match &cli.verb {
+        Token(access::TokenVerb::Create(args)) => Some(args.grant.role),
+        Sso(sso::SsoVerb::Allow(args)) => Some(args.grant.role),
+        _ => None,
+    };
+    let is_default = matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine);
+    if is_default && matches!(role, Some(access::RoleArg::Admin | access::RoleArg::Node)) {
+        cli.global.namespace = None;
+    }
+    if has_effect || is_default {
         return Ok(cli);
     }
     let advice = if matches!(cli.verb, Next(_)) { "--count sets the number of occurrences" } else { "leave it out" };

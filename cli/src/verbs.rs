@@ -75,7 +75,8 @@ const OTHER_CLUSTER_ADVICE: &str = "You are logged in to another cluster: see `s
     schedcli login HOST:PORT --data-dir FOLDER --context NAME";
 
 /// Advice shown if the user has neither a token nor this cluster's key.
-const NOT_LOGGED_IN_ADVICE: &str = "You are not logged in to this cluster. Ask an admin for a token (`schedcli token create`), or on a node's machine:\n  \
+const NOT_LOGGED_IN_ADVICE: &str = "You are not logged in to this cluster. On a server of the cluster, use sudo.\n\
+    Otherwise ask an admin for a token (`schedcli token create`), or on a node's machine:\n  \
     schedcli login HOST:PORT --data-dir FOLDER";
 
 /// Client, credentials and global options of a verb.
@@ -179,7 +180,9 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
             Err(CliError::Advised(error, OTHER_CLUSTER_ADVICE))
         }
         Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_cluster_key() => {
-            Err(CliError::Advised(error, NOT_LOGGED_IN_ADVICE))
+            // The error would name the cluster of the user's own key, which this very command may have created.
+            output::print_message(&format!("schedcli: {NOT_LOGGED_IN_ADVICE}"));
+            Err(CliError::AlreadyReported(crate::error::UNREACHABLE))
         }
         done => done,
     }

@@ -1,7 +1,9 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
 use crate::fixture::{Fixture, audit_lines, full_cluster, full_status, set_confirmed_nodes};
-use crate::support::{Endpoints, User, assert_fails, run, run_json, run_ok, run_with_input, start_node};
+use crate::support::{
+    Endpoints, User, assert_fails, command, run, run_json, run_ok, run_to_completion, run_with_input, start_node,
+};
 use sched_client::v1;
 use sched_core::call::Call;
 use sched_fake::{Fault, admin_token, cluster_key};
@@ -50,7 +52,8 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
 async fn a_user_without_a_token_is_asked_to_log_in() {
     let (cluster, ann) = (Fixture::start(), User::new());
     let ran = ann.run_with_own_key(&cluster.endpoints()[0], "list").await;
-    ran.expect_failure(3, &["You are not logged in to this cluster", "schedcli token create"]);
+    assert!(!ran.stderr.contains("fingerprint"), "{ran:?}");
+    ran.expect_failure(3, &["You are not logged in to this cluster", "sudo", "schedcli token create"]);
 }
 
 #[tokio::test]
@@ -277,4 +280,13 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     let lines = ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("one line each"));
     let calls: Vec<Value> = lines.map(|line| line["call"].clone()).collect();
     assert_eq!(calls, ["CreateToken", "Submit", "Shutdown", "Start"]);
+}
+
+#[tokio::test]
+async fn admin_tokens_ignore_the_namespace_variable_but_not_the_flag() {
+    let cluster = start_node().await;
+    let mut create = command(&cluster.endpoint_list(), "token create ann --role admin");
+    create.env("SCHED_NAMESPACE", "shop");
+    run_to_completion(create, b"").await.expect_success();
+    assert_ne!(run(&cluster, "token create bob --role admin -n shop").await.code, 0);
 }
