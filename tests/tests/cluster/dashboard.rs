@@ -162,3 +162,17 @@ fn page_of_a_parent_lists_its_children_which_link_back() {
         Ok(())
     });
 }
+
+#[test]
+fn workers_that_only_make_backups_are_not_counted_or_shown() {
+    scenario(Plan::nodes(1).with_arg("--allow-actions=none"), SCENARIO_TIMEOUT, async |cluster| {
+        cluster
+            .wait_for_json("the worker", &["workers"], EVENT_TIMEOUT, |list| list[0]["state"] == "CONNECTED")
+            .await?;
+        let status = cluster.json(&["status"]).await?;
+        ensure!(status["workers"] == 0, "{status}");
+        let (_, page) = cluster.nodes[0].get("/ui/workers").await?;
+        ensure!(page.contains("No worker is connected."), "{page}");
+        Ok(())
+    });
+}

@@ -15,6 +15,7 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, View};
+use sched_core::workers::session::serves_users;
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, is_forwarded, set_forwarded_for};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
@@ -112,7 +113,7 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
 fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
     let role = api.role();
     let meta = state::read_counters_and_flags(view).or_stop();
-
+    let sessions = state::sessions(view).or_stop();
     let state = if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
     let reply = StatusReply {
         state: state.into(),
@@ -126,7 +127,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         zone_data: api.zones.version().to_string(),
         cluster: api.cluster_id(),
         now_unix_ms: api.clock.now().as_millis(),
-        workers: u32::try_from(meta.sessions).unwrap_or(u32::MAX),
+        workers: sessions.iter().map(|(_, session)| u32::from(serves_users(&session.queues))).sum(),
         slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
         refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
         clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),

@@ -11,6 +11,7 @@ use crate::dashboard::components::{
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
+use sched_core::run::queue::NODE_QUEUE;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState, WorkerState};
 use std::collections::BTreeSet;
@@ -45,11 +46,15 @@ struct WorkerCard {
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
-    let (reply, held, ended) = tokio::try_join!(
+    let (mut reply, held, ended) = tokio::try_join!(
         request.fetch_workers(ROWS_PER_PAGE, request.query.get("cursor")),
         request.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
         request.fetch_newest_runs(None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
     )?;
+    // The worker of a node that only makes backups gets a card only while there is something to see or to undo.
+    reply.workers.retain(|worker| {
+        worker.queues != [NODE_QUEUE] || worker.running > 0 || worker.drain.is_some() || !worker.fault.is_empty()
+    });
     let page = Page {
         may_drain: request.is_allowed(Call::DrainWorker),
         cards: reply.workers.into_iter().map(|worker| build_card(request, worker, &held, &ended)).collect(),
