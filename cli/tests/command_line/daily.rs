@@ -85,3 +85,16 @@ async fn list_fits_100_columns_and_sorts_by_failure_name_and_host() {
     }
     assert_contains_all(&run_ok(&cluster, "list -o wide").await, &["FAILING  FAILED", "pg_dump shop"]);
 }
+
+#[tokio::test]
+async fn status_lists_the_newest_of_more_than_100_problems() {
+    let cluster = start_node_with_slots(1).await;
+    // Tasks 103 and 99 fail last. Their ids sort last as a number and as text.
+    for id in 1..=103 {
+        run_ok(&cluster, &format!("enqueue --name t{id} --manual --tries 1 --sample fail")).await;
+    }
+    for id in (1..=103).filter(|id| *id != 99).chain([99]) {
+        assert_eq!(run(&cluster, &format!("run t{id} --wait")).await.code, 1);
+    }
+    assert_contains_all(&run_ok(&cluster, "status").await, &["t99 ", "t103 ", "and 3 more"]);
+}

@@ -24,14 +24,14 @@ use std::cmp::Reverse;
 
 /// Maximum number of listed problems of each kind.
 const LISTED_PER_KIND_MAX: usize = 100;
-/// Maximum number of problems to scan per kind and namespace, for a caller who may see only some tasks.
-const FILTERED_PER_KIND_MAX: usize = 1000;
+/// Maximum number of problems to scan per kind and namespace. The table is not ordered by time, so the list has the newest
+/// of the scanned problems.
+const SCANNED_PER_KIND_MAX: usize = 1000;
 
 /// Returns the open problems that the caller may see, and the number of problems that were omitted because of `LISTED_PER_KIND_MAX`.
 pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Problem>, u64), StorageFault> {
     let counts = state::read_counters_and_flags(view)?.problems;
-    let (reached, has_all_tasks) =
-        (access.rights.all_namespaces(), access.rights.grants().all(|(.., tasks)| tasks.is_any()));
+    let reached = access.rights.all_namespaces();
     let namespaces: Vec<Option<&str>> = match reached.names() {
         Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
         None => vec![None],
@@ -40,12 +40,9 @@ pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
     for (kind, count) in ProblemKind::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
         let mut found = Vec::new();
         for namespace in &namespaces {
-            let limit = if has_all_tasks {
-                (LISTED_PER_KIND_MAX + 1).saturating_sub(found.len())
-            } else {
-                FILTERED_PER_KIND_MAX
-            };
-            for problem in Problem::scan(view, keys::Problem::with(kind as u8).matching(*namespace), limit)? {
+            for problem in
+                Problem::scan(view, keys::Problem::with(kind as u8).matching(*namespace), SCANNED_PER_KIND_MAX)?
+            {
                 let is_visible = match problem.report.task {
                     Some(task) => access.can_access_task(view, &problem.id.namespace, task)?,
                     None => access.can_access_namespace(&problem.id.namespace),
