@@ -176,3 +176,22 @@ fn workers_that_only_make_backups_are_not_counted_or_shown() {
         Ok(())
     });
 }
+
+#[test]
+fn failing_task_leads_the_page_tasks_and_stays_off_the_page_cluster() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster.enqueue(&["--name", "archive", "--manual", "--require", "host=web1", "--sample", "ok"]).await?;
+        cluster.enqueue(&["--name", "zip-logs", "--manual", "--sample", "fail"]).await?;
+        ensure!(cluster.cli(&["run", "zip-logs", "--wait"]).await?.code == 1);
+        for (path, first, second) in [
+            ("/ui/tasks", "zip-logs", "archive"),
+            ("/ui/tasks?sort=host", "<td>web1", "zip-logs"),
+            ("/ui/cluster", "id=\"settings\">", "Shut the scheduler down"),
+        ] {
+            let (_, page) = cluster.nodes[0].get(path).await?;
+            ensure!(page.find(first).context(first)? < page.find(second).context(second)?, "{page}");
+            ensure!(!page.contains(">failing</span>"), "{page}");
+        }
+        Ok(())
+    });
+}

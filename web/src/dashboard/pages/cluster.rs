@@ -7,11 +7,14 @@ use crate::dashboard::components::{
 };
 use crate::problem::Problem;
 use askama::Template;
+use sched_core::alerts::problem::ProblemKind::{Failing, Missed, Queue, Slow, Waiting};
 use sched_core::call::Call;
 use sched_proto::v1::{self, FailureKind, NodeRole, Severity};
 
 /// Maximum number of rows in each table. The complete lists are available on the command line.
 const ROWS_MAX: u32 = 100;
+/// Longer tables are folded, except that of the nodes.
+const OPEN_ROWS_MAX: usize = 5;
 /// Maximum number of affected objects to show for one line of the audit log. A batch call can affect many objects.
 const AUDIT_OBJECTS_SHOWN_MAX: usize = 5;
 
@@ -54,6 +57,10 @@ impl Table {
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.rows.len() == ROWS_MAX as usize
+    }
+
     fn with_note(self, note: String) -> Self {
         Self { note: Html(note), ..self }
     }
@@ -76,7 +83,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         headline: match (request.is_confirmed, check.findings.len() as u64, is_shut_down) {
             (false, ..) => "The cluster was not checked, because no quorum answers.".to_owned(),
             (_, _, true) => format!("The scheduler is shut down, and starts nothing. {}", status.shutdown_message),
-            (_, 0, _) => "All is well.".to_owned(),
+            (_, 0, _) => "The cluster is healthy.".to_owned(),
             (_, findings, _) => format!("{}.", format_count(findings, "finding")),
         },
         check,
@@ -99,7 +106,15 @@ async fn run_quick_check(request: &PageRequest) -> Result<v1::CheckReply, Proble
     if !request.is_confirmed {
         return Ok(v1::CheckReply::default());
     }
-    request.send(v1::CheckRequest { quick: true }).await
+    let mut check = request.send(v1::CheckRequest { quick: true }).await?;
+    // The problems of tasks are on the page Now.
+    check
+        .findings
+        .retain(|finding| [Failing, Waiting, Missed, Slow, Queue].iter().all(|kind| kind.as_str() != finding.area));
+    for finding in &mut check.findings {
+        finding.text = request.clock.localize_instants(&finding.text);
+    }
+    Ok(check)
 }
 
 fn is_serious(finding: &v1::Finding) -> bool {

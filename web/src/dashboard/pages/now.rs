@@ -115,6 +115,9 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         needs_attention: !status.problems.is_empty(),
         verdict: match status.problems.len() as u64 + status.problems_omitted {
             0 => "The scheduler is healthy.".to_owned(),
+            count if status.problems_omitted > 0 => {
+                format!("{}, {} not listed.", format_count(count, "open problem"), status.problems_omitted)
+            }
             count => format!("{}.", format_count(count, "open problem")),
         },
         health: format_health(&status),

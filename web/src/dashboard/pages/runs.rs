@@ -117,12 +117,15 @@ fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSame
     let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
     let tasks: BTreeSet<u64> = runs.iter().filter_map(|run| Some(run.id?.task)).collect();
     let word = FILTER_TABS.iter().find(|(value, _)| *value == state).map_or("", |(_, word)| *word);
-    let count = format!(
+    let mut count = format!(
         "{} of {}, {}.",
         format_count(runs.len() as u64, &format!("{} run", word.to_lowercase())),
         format_count(tasks.len() as u64, "task"),
         format_count(groups.len() as u64, "reason")
     );
+    if groups.len() > GROUPS_MAX {
+        count += &format!(" The {GROUPS_MAX} most frequent are shown.");
+    }
     let mut groups: Vec<_> = groups.into_iter().collect();
     // Largest first. The hash breaks ties, so that the order is stable across reloads.
     groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
