@@ -17,7 +17,8 @@ install_tools() {
     rm -rf "$tools"
     micromamba create -q -y -p "$tools/conda" -c conda-forge nginx caddy=2 traefik=3 grpcurl=1 mailpit=1 ntfy=2
     # Unpacked, not installed: the packages would start services.
-    (cd "$tools" && apt-get -qq download prometheus prometheus-alertmanager 2>/dev/null && for deb in *.deb; do dpkg -x "$deb" debian; done)
+    (cd "$tools" && apt-get -qq download prometheus prometheus-alertmanager tinyproxy-bin 2>/dev/null &&
+        for deb in *.deb; do dpkg -x "$deb" debian; done)
     python3 -m venv "$tools/python"
     "$tools/python/bin/pip" install --quiet --disable-pip-version-check openapi-python-client==0.29.1 slack_sdk==3.53.0
     npm install --prefix "$tools" --no-audit --no-fund --silent openapi-typescript@7.13.0 openapi-fetch@0.14 typescript@5 \
@@ -156,6 +157,36 @@ test_traefik_balancer() {
     cluster 3
     start_traefik guides/operations
     behind_balancer
+}
+
+# Outgoing requests pass a proxy with a password. Only the proxy knows the names: it hands their requests to a local web server.
+test_tinyproxy() {
+    local site=$(free_port) proxy
+    port=$(free_port)
+    proxy=http://ann:secret@localhost:$port
+    printf '%s\n' "Port $port" 'Listen 127.0.0.1' 'BasicAuth ann secret' 'LogLevel Connect' "LogFile \"$work/requests.log\"" \
+        "Upstream http 127.0.0.1:$site" >tinyproxy.conf
+    helper tinyproxy -d -c tinyproxy.conf
+    XDG_DATA_HOME=$work helper caddy respond --listen "127.0.0.1:$site" \
+        --body $'BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nDTSTART:20900101\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n'
+    eventually "the proxy answers" curl -sf --proxy "$proxy" http://ready.test/
+    HTTP_PROXY=$proxy HTTPS_PROXY=$proxy NO_PROXY=exempt.test cluster 1
+    schedcli channel set ops http://chat.test/hook
+    schedcli channel test ops
+    schedcli calendar import holidays --url http://calendar.test/
+    schedcli enqueue --http http://task.test/ --heartbeat-url http://ping.test/check --wait
+    eventually "the ping passes" grep -F 'POST http://ping.test/check?' requests.log
+    # The web server has no TLS, so this shows only that a tunnel is requested.
+    schedcli channel set tls https://chat.test/hook
+    schedcli channel test tls || true
+    grep 'CONNECT chat.test:443' requests.log
+    if schedcli enqueue --http http://exempt.test/ --tries 1 --wait; then die "NO_PROXY is ignored"; fi
+    schedcli namespace set default --http public
+    schedcli enqueue --http http://8.8.8.8/ --wait
+    for url in http://inner.test/ https://inner.test/ http://10.0.0.1/ "http://localhost:$site/inner"; do
+        if schedcli enqueue --http "$url" --tries 1 --wait; then die "$url was reached"; fi
+    done
+    if grep -E 'exempt|inner|10\.0\.0\.1' requests.log; then die "the proxy got a forbidden request"; fi
 }
 
 # Sends a mail through a relay whose certificate was made with these options of openssl.

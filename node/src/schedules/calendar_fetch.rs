@@ -91,7 +91,7 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
         let host = url.host_str().unwrap_or_default().to_owned();
         rules.check_host(&host).map_err(|refusal| refusal.to_string())?;
         // This HTTP client connects only to addresses that the namespace's rules allow, no matter what the host name resolves to.
-        let client = egress_client(&rules.egress_rule())?;
+        let client = egress_client(rules, &url).await?;
         let failed = |error: reqwest::Error| format!("{host}: {}", format_error_chain(&error.without_url()));
         let request = client
             .get(url.clone())

@@ -92,8 +92,9 @@ impl HttpExecutor {
         action: &HttpAction,
         output: &mut OutputWriter,
     ) -> Result<Outcome, String> {
-        let client = egress_client(&job.rules.egress_rule())?;
-        let request = build_request(&client, job, action, &self.idempotency_key(job))?;
+        let url = Url::parse(&action.url).map_err(|e| format!("the task's URL is not an address: {e}"))?;
+        let client = egress_client(&job.rules, &url).await?;
+        let request = build_request(&client, url, job, action, &self.idempotency_key(job))?;
         let host = format_host_and_port(request.url());
         let mut response =
             client.execute(request).await.map_err(|e| format!("{host}: {}", format_error_chain(&e.without_url())))?;
@@ -137,10 +138,9 @@ fn format_host_and_port(url: &Url) -> String {
     url.port().map_or_else(|| name.to_owned(), |port| format!("{name}:{port}"))
 }
 
-fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str) -> Result<Request, String> {
-    let HttpAction { method, url, .. } = action;
+fn build_request(client: &Client, url: Url, job: &Job, action: &HttpAction, identity: &str) -> Result<Request, String> {
+    let method = &action.method;
     let method = Method::from_bytes(method.as_bytes()).map_err(|_| format!("{method:?} is not an HTTP method"))?;
-    let url = Url::parse(url).map_err(|e| format!("the task's URL is not an address: {e}"))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(format!("the task's URL begins with {}:, not with http: or https:", url.scheme()));
     }

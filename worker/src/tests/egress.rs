@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 fn client(rule: &str) -> Client {
     // The first of many tests installs it for all.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    egress_client(&rule.parse().unwrap()).unwrap()
+    cached_client(Some(rule.parse().unwrap())).unwrap()
 }
 
 #[tokio::test]
@@ -75,4 +75,24 @@ fn resolved_addresses_are_filtered_to_allowed_ones() {
     let refused = filter_allowed(&EgressRule::PUBLIC, found(&["10.0.0.1", "::1"]).into_iter());
     let reason = refused.unwrap_err().to_string();
     assert!(reason.contains("10.0.0.1, which is private"), "{reason}");
+}
+
+#[test]
+fn proxy_gets_no_request_that_could_escape_the_rule() {
+    for (rule, url, found, expected) in [
+        (None, "http://example.org", "", true),
+        (None, "http://example.org", "169.254.169.254", false),
+        (None, "http://169.254.169.254", "", false),
+        (None, "http://localhost", "127.0.0.1", false),
+        (Some("public"), "https://example.org", "8.8.8.8", true),
+        (Some("public"), "https://example.org", "8.8.8.8 10.0.0.1", false),
+        (Some("public"), "https://example.org", "", false),
+        (Some("public"), "http://example.org", "8.8.8.8", false),
+        (Some("10.0.0.0/8"), "https://example.org", "10.0.0.1", false),
+        (Some("10.0.0.0/8"), "http://10.0.0.1", "10.0.0.1", true),
+    ] {
+        let rules = NamespaceRules { http: rule.map(|rule| rule.parse().unwrap()), ..NamespaceRules::default() };
+        let found = Vec::from_iter(found.split_whitespace().map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)));
+        assert_eq!(may_use_proxy(&rules, &Url::parse(url).unwrap(), &found), expected, "{rule:?} {url} {found:?}");
+    }
 }

@@ -197,6 +197,11 @@ impl EgressRule {
         Self { base, networks: BTreeSet::new() }
     }
 
+    /// Whether this rule allows all public addresses.
+    pub fn allows_public(&self) -> bool {
+        self.base >= AddressScope::Public
+    }
+
     /// Checks that this rule allows an IP address. Code that connects to a host name must check each resolved address, and connect only to
     /// addresses that passed.
     ///
@@ -210,9 +215,7 @@ impl EgressRule {
         let (allowed, kind) = match (kind_of(&SPECIAL_RANGES), kind_of(&PRIVATE)) {
             (Some((range, kind)), _) => (entries.any(|entry| range.contains_network(*entry)), kind),
             (None, Some((_, kind))) => (self.base >= AddressScope::Private || entries.next().is_some(), kind),
-            (None, None) if can_be_public(bits) => {
-                (self.base >= AddressScope::Public || entries.next().is_some(), "public")
-            }
+            (None, None) if can_be_public(bits) => (self.allows_public() || entries.next().is_some(), "public"),
             (None, None) => (entries.next().is_some(), "reserved"),
         };
         if allowed {

@@ -157,11 +157,7 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
 
 async fn post(signal: &MonitorPing) -> Result<(), String> {
     let address = signal.address().ok_or("the address is invalid")?;
-    if let Some(rules) = &signal.rules {
-        rules.check_host(address.host_str().unwrap_or_default()).map_err(|e| e.to_string())?;
-    }
-    // This client checks the resolved IP addresses too, and connects only if the rules allow them.
-    let client = egress_client(&signal.egress_policy())?;
+    let client = egress_client(&signal.rules, &address).await?;
     let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
     let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;
     if answer.status().is_success() { Ok(()) } else { Err(format!("answered {}", answer.status())) }

@@ -3,7 +3,6 @@
 use crate::state;
 use reqwest::Url;
 use sched_core::access::NamespaceRules;
-use sched_core::access::egress::EgressRule;
 use sched_core::ids::RunId;
 use sched_core::run::reason::RunReason;
 use sched_core::run::{Run, RunState};
@@ -26,8 +25,8 @@ pub(super) struct MonitorPing {
     run_id: Option<String>,
     /// Namespace of the task; empty for the cluster.
     pub(super) namespace: String,
-    /// Rules of the task's namespace.
-    pub(super) rules: Option<NamespaceRules>,
+    /// Rules of the task's namespace; the default rules for the cluster.
+    pub(super) rules: NamespaceRules,
 }
 
 impl MonitorPing {
@@ -51,11 +50,6 @@ impl MonitorPing {
             address.query_pairs_mut().append_pair("rid", id);
         }
         Some(address)
-    }
-
-    /// Returns the rule that limits which network addresses this ping may be sent to.
-    pub(super) fn egress_policy(&self) -> EgressRule {
-        self.rules.as_ref().map_or(EgressRule::PRIVATE, NamespaceRules::egress_rule)
     }
 }
 
@@ -84,7 +78,7 @@ pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<O
         text: describe_run(&run),
         subject: id.to_string(),
         run_id: Some(run_uuid((id, run.tries_before.unwrap_or(0)), run.scheduled_at)),
-        rules: Some(NamespaceRules::read(view, &status.namespace)?),
+        rules: NamespaceRules::read(view, &status.namespace)?,
         namespace: status.namespace,
     }))
 }

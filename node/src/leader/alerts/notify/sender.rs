@@ -119,7 +119,7 @@ impl Sender {
 /// Posts a message with the headers that the Standard Webhooks specification defines.
 async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
     // This HTTP client checks the IP addresses that the host name resolves to, and connects only if the egress rules allow them.
-    let client = match egress_client(&to.rules.egress_rule()) {
+    let client = match egress_client(&to.rules, &to.url).await {
         Ok(client) => client,
         Err(problem) => return SendOutcome::Refused(Answer::new(problem)),
     };
