@@ -251,3 +251,25 @@ fn alert_arrives_although_the_receiver_refuses_that_of_another_namespace() {
         .await
     });
 }
+
+#[test]
+fn refused_start_ping_is_not_repeated_and_opens_a_problem() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("http://{}/check", listener.local_addr()?);
+        let (add, mut paths) = tokio::sync::mpsc::unbounded_channel();
+        let monitor = axum::Router::new().fallback(move |uri: Uri, _body: String| {
+            let _ = add.send(uri.path().to_owned());
+            std::future::ready(if uri.path() == "/check" { StatusCode::OK } else { StatusCode::NOT_FOUND })
+        });
+        tokio::spawn(async move { axum::serve(listener, monitor).await });
+        cluster.enqueue(&["--heartbeat-url", &url, "--sample", "ok"]).await?;
+        for expected in ["/check/start", "/check"] {
+            let path = paths.recv().await;
+            ensure!(path.as_deref() == Some(expected), "{path:?}");
+        }
+        let status = cluster.cli(&["status"]).await?;
+        ensure!(status.stdout.contains("heartbeat URL/start: 404"), "{status}");
+        Ok(())
+    });
+}

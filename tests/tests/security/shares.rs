@@ -141,7 +141,10 @@ fn heartbeat_is_sent_while_those_of_another_namespace_hang() {
         let before = server.paths_before("/b", EVENT_TIMEOUT).await?;
         // No end overtakes its start.
         ensure!(before.iter().any(|path| path == "/b/start"), "{before:?}");
-        ensure!(before.iter().all(|path| path.ends_with("/start")), "{before:?}");
+        ensure!(
+            before.iter().all(|path| path.ends_with("/start") || before.contains(&format!("{path}/start"))),
+            "{before:?}"
+        );
         Ok(())
     });
 }

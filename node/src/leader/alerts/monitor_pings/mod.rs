@@ -10,12 +10,15 @@
 
 mod signal;
 
+use super::notify::{Answer, CALM_MS, is_temporary, record_receiver};
 use super::outbox::{InFlight, Outbox, OutboxLimits, Route};
 use crate::health::{self, Finding};
 use crate::leader::LeaderTerm;
 use crate::leader::cluster::health_snapshot;
 use crate::shared::shares::{Permit, QuotaKey, Shares};
 use crate::shared::{SharedNodeState, StopOnFault};
+use reqwest::StatusCode;
+use sched_core::task::NotifyTarget;
 use sched_core::text::format_error_chain;
 use sched_core::{LeaderHint, StorageFault};
 use sched_worker::executors::{egress_client, on_behalf_of};
@@ -135,30 +138,42 @@ fn enqueue_pings(
     Ok(view.is_some())
 }
 
-/// Sends a ping, and retries with increasing delays if it fails.
+/// Sends a ping, and retries with increasing delays after a temporary failure. A lasting failure opens a problem.
 async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
-    let mut problem = String::new();
-    for tries in 0..TRIES_MAX {
-        if tries > 0 {
-            sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
-        }
-        match on_behalf_of(&signal.namespace, post(signal)).await {
-            Ok(()) => {
+    // Each event has its own problem. Otherwise a service that accepts only successes would open and close the problem with every run.
+    let to = NotifyTarget::Address(format!("{}/{}", signal.url, signal.event));
+    let receiver = (signal.namespace.as_str(), &to);
+    let mut tries = 1;
+    let (problem, is_lasting) = loop {
+        let problem = match on_behalf_of(&signal.namespace, post(signal)).await {
+            Ok(status) if status.is_success() => {
                 shared.counters.heartbeats_sent.add(1);
-                return;
+                return record_receiver(shared, receiver, None, CALM_MS).await;
             }
-            Err(why) => problem = why,
+            Ok(status) if !is_temporary(status) => break (status.to_string(), true),
+            Ok(status) => status.to_string(),
+            Err(why) => why,
+        };
+        // A start is not repeated, because the ping for the run's end waits behind it.
+        if tries == TRIES_MAX || signal.event == "start" {
+            break (problem, tries > 1);
         }
-    }
+        sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
+        tries += 1;
+    };
     shared.counters.heartbeats_failed.add(1);
     // Do not log the URL. Anyone who knows it could send fake pings, and so keep the monitoring service from raising an alarm.
     tracing::warn!(subject = signal.subject, event = signal.event, problem, "heartbeat given up");
+    if is_lasting {
+        let failure = Answer::new(format!("heartbeat URL/{}: {problem}", signal.event));
+        record_receiver(shared, receiver, Some(failure), CALM_MS).await;
+    }
 }
 
-async fn post(signal: &MonitorPing) -> Result<(), String> {
+async fn post(signal: &MonitorPing) -> Result<StatusCode, String> {
     let address = signal.address().ok_or("the address is invalid")?;
     let client = egress_client(&signal.rules, &address).await?;
     let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
     let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;
-    if answer.status().is_success() { Ok(()) } else { Err(format!("answered {}", answer.status())) }
+    Ok(answer.status())
 }

@@ -16,7 +16,7 @@ mod sender;
 mod signature;
 
 pub(crate) use endpoint::Endpoint;
-pub(crate) use sender::check_relay;
+pub(crate) use sender::{Answer, check_relay, is_temporary};
 
 use super::outbox::{Outbox, OutboxLimits, Route};
 use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
@@ -35,7 +35,7 @@ use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
 use sched_worker::executors::on_behalf_of;
-use sender::{Answer, SendOutcome, Sender};
+use sender::{SendOutcome, Sender};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ const TRIES_UNTIL_PROBLEM: u32 = 5;
 /// How long deliveries to a receiver must go without a failure before the receiver's problem can close. After this time, the problem closes
 /// as soon as an end-of-run notification is delivered. The wait is needed because one success proves little: a receiver may accept the
 /// notifications for some runs and reject others.
-const CALM_MS: i64 = 10 * 60_000;
+pub(super) const CALM_MS: i64 = 10 * 60_000;
 /// Limits of the outbox. If more than `waiting` notifications are queued, the oldest are dropped. That happens only if a receiver has been
 /// unreachable for a very long time.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 50_000, in_flight: 32, in_flight_per_host: 4 };
@@ -362,7 +362,7 @@ fn describe_receiver(to: &NotifyTarget) -> String {
 /// Records whether a notification was delivered. A failed delivery opens a problem for the receiver. A successful delivery closes that
 /// problem if the last failure was at least `calm_ms` ago. If the Raft proposal fails, it is not retried, because the next delivery records
 /// a new result.
-async fn record_receiver(
+pub(super) async fn record_receiver(
     shared: &SharedNodeState,
     (namespace, to): (&str, &NotifyTarget),
     failure: Option<Answer>,

@@ -34,7 +34,7 @@ pub(super) enum SendOutcome {
 
 /// The receiver's response, or the reason why there was none.
 #[derive(Default)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     /// This node's own summary of the outcome, such as the HTTP status. Unlike `body`, this summary may be shown to everyone who sends
     /// notifications to this receiver.
     pub(super) status: String,
@@ -45,7 +45,7 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    pub(super) fn new(status: impl Into<String>) -> Self {
+    pub(crate) fn new(status: impl Into<String>) -> Self {
         Self { status: status.into(), ..Self::default() }
     }
 }
@@ -158,11 +158,15 @@ async fn read_answer(mut answer: Response) -> String {
     String::from_utf8_lossy(&body).replace(|c| !is_safe_to_display(c), " ")
 }
 
+/// Whether a request that failed with this status is worth another attempt.
+pub(crate) fn is_temporary(status: StatusCode) -> bool {
+    status.is_server_error() || [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status)
+}
+
 fn classify_http_status(status: StatusCode, answer: Answer) -> SendOutcome {
     if status.is_success() {
         SendOutcome::Taken(answer)
-    } else if status.is_server_error() || [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status)
-    {
+    } else if is_temporary(status) {
         SendOutcome::Later(answer)
     } else {
         SendOutcome::Refused(answer)
