@@ -273,3 +273,30 @@ fn refused_start_ping_is_not_repeated_and_opens_a_problem() {
         Ok(())
     });
 }
+
+#[test]
+fn incidents_are_resolved_after_a_restart_and_when_their_channel_is_deleted() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let hook = Hook::start().await?;
+        let is = |action: &'static str, kind: &'static str| {
+            move |one: &Notification| one.body["event_action"] == action && one.body["payload"]["class"] == kind
+        };
+        for name in ["ops", "team"] {
+            cluster
+                .cli_ok(&["channel", "set", name, &format!("{}#key={name}", hook.url), "--format=pagerduty"])
+                .await?;
+        }
+        cluster.cli_ok(&["config", "set", "notify=ops"]).await?;
+        cluster.enqueue(&["--name=backup", "--notify=team", "--tries=1", "--sample=fail"]).await?;
+        let opened = hook.wait_for_notification("the incident", MESSAGE_TIMEOUT, is("trigger", "failing")).await?;
+        cluster.cli_ok(&["channel", "delete", "team"]).await?;
+        let closed = hook.wait_for_notification("its end", MESSAGE_TIMEOUT, is("resolve", "failing")).await?;
+        ensure!(
+            closed.body["dedup_key"] == opened.body["dedup_key"] && closed.body["routing_key"] == "team",
+            "{closed:?}"
+        );
+        cluster.kill9(0).await?;
+        cluster.start_and_wait(0).await?;
+        hook.wait_for_notification("the end of the alarm", MESSAGE_TIMEOUT, is("resolve", "cluster")).await.map(drop)
+    });
+}

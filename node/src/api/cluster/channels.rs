@@ -2,7 +2,7 @@
 
 use crate::api::access::secrets::{self, NewSecret};
 use crate::api::{ApiContext, CallerApi};
-use crate::leader::alerts::notify::{Endpoint, check_relay, send_test};
+use crate::leader::alerts::notify::{Endpoint, check_relay, prepare_resolving, send_test};
 use crate::shared::StopOnFault;
 use crate::status::{self, ApiError};
 use sched_core::Rejection;
@@ -51,8 +51,13 @@ pub(crate) async fn delete(
 ) -> Result<v1::DeleteChannelReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     check_name(&call.name).map_err(|problem| Rejection::invalid("name", problem))?;
+    let resolving =
+        api.caller.access.check_call(Call::DeleteChannel, None).ok().and_then(|()| prepare_resolving(api, &call.name));
     let delete = AccessChange::DeleteChannel { name: call.name };
     context.propose(api, Command::Access(Box::new(delete))).await?;
+    if let Some(resolving) = resolving {
+        tokio::spawn(resolving);
+    }
     Ok(v1::DeleteChannelReply {})
 }
 
@@ -61,7 +66,7 @@ pub(crate) async fn test(api: &CallerApi, call: v1::TestChannelRequest) -> Resul
     let access = api.caller.authorize(&api.replica.view(), Call::TestChannel)?;
     let channel = find(&api.replica.view(), &call.name)?;
     let answer = send_test(api, &channel, &access.name).await;
-    Ok(v1::TestChannelReply { accepted: answer.is_ok(), answer: answer.unwrap_or_else(|refusal| refusal) })
+    Ok(v1::TestChannelReply { accepted: answer.is_ok(), answer: answer.unwrap_or_else(|refusal| refusal.to_string()) })
 }
 
 pub(crate) async fn list(api: &CallerApi, _: v1::ListChannelsRequest) -> Result<v1::ListChannelsReply, ApiError> {

@@ -14,10 +14,11 @@ use sched_core::alerts::report::Report;
 use sched_core::config::Config;
 use sched_raft::BootstrapState;
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 /// How often to check for a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,26 +29,36 @@ const CLOSING_TRIES_MAX: u32 = 60;
 
 /// Checks for a quorum regularly, and sends an alarm while there is no quorum. Runs until the tokio task is aborted.
 pub(crate) async fn run(shared: Arc<SharedNodeState>) {
-    let mut closings = JoinSet::new();
+    let mut closings = BTreeMap::<String, AbortOnDropHandle<()>>::new();
+    // Let the tables catch up with the log, which may hold the channels.
+    sleep(CHECK_INTERVAL).await;
+    // The channels that may have the alarm, and whether each has accepted it. This node may have opened an incident before it restarted.
+    // PagerDuty ignores the end of an incident that it does not have, so the node need not store whether it did.
+    let pagers = alarm_channels(&shared).into_iter().filter(|channel| channel.format == Format::PagerDuty);
+    let mut told = BTreeMap::from_iter(pagers.map(|channel| (channel.name, false)));
     loop {
-        sleep(CHECK_INTERVAL).await;
-        let (alarm, mut told) = (no_quorum_alarm(&shared), BTreeMap::new());
+        let alarm = no_quorum_alarm(&shared);
         let mut next_try = Instant::now() + ALARM_DELAY;
         while !has_quorum(&shared).await {
             if Instant::now() >= next_try && should_send_alarm(&shared).await {
                 next_try = Instant::now() + notify::REPEAT_INTERVAL;
                 // Cancel pending "alarm is over" messages for an earlier alarm, so that they do not arrive after this new alarm.
-                closings.shutdown().await;
+                // Their channels still show the earlier alarm, so they get the end of the new alarm in any case.
+                for (channel, closing) in take(&mut closings) {
+                    if !closing.is_finished() {
+                        told.insert(channel, false);
+                    }
+                }
                 tracing::error!(text = alarm.report.message(), advice = alarm.report.advice(), "alarm");
                 send_alarm(&shared, &alarm, &mut told).await;
             }
             sleep(CHECK_INTERVAL).await;
         }
-        // Send the "alarm is over" message to every channel that this node tried to alert. A channel may have received the alarm even if it
-        // did not respond.
-        for channel in told.into_keys() {
-            closings.spawn(send_end(shared.clone(), channel, alarm.clone()));
+        for channel in take(&mut told).into_keys() {
+            let closing = tokio::spawn(send_end(shared.clone(), channel.clone(), alarm.clone()));
+            closings.insert(channel, AbortOnDropHandle::new(closing));
         }
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -56,18 +67,29 @@ async fn has_quorum(shared: &SharedNodeState) -> bool {
     !belongs || shared.replica.read_barrier().await.is_ok()
 }
 
+/// Returns the default channels. A cluster that was restored from a backup sends nothing until its scheduler is started.
+fn alarm_channels(shared: &SharedNodeState) -> Vec<Channel> {
+    let config = Config::read(&shared.replica.view()).or_stop();
+    let mut channels = Channel::read_all(&shared.replica.view()).or_stop();
+    channels.retain(|channel| {
+        config.default_channels().contains(&channel.name) && shared.metadata().restored_from.is_none()
+    });
+    channels
+}
+
 /// Sends the alarm to the default channels that have not accepted it yet. Alertmanager channels get the alarm again even if they have
 /// accepted it.
 async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeMap<String, bool>) {
-    let config = Config::read(&shared.replica.view()).or_stop();
-    let mut channels = Channel::read_all(&shared.replica.view()).or_stop();
-    channels.retain(|Channel { name, format, .. }| {
-        config.default_channels().contains(name) && (told.get(name) != Some(&true) || *format == Format::Alertmanager)
-    });
+    let mut channels = alarm_channels(shared);
+    channels.retain(|Channel { name, format, .. }| told.get(name) != Some(&true) || *format == Format::Alertmanager);
     let sent = channels.iter().map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
     for (answer, channel) in join_all(sent).await.into_iter().zip(channels) {
         if let Err(problem) = &answer {
-            tracing::warn!(channel = channel.name, problem, "alarm not sent");
+            tracing::warn!(channel = channel.name, %problem, "alarm not sent");
+            // A chat that never got the alarm must not get its end. Resolving an unknown incident disturbs nobody.
+            if !problem.is_in_doubt && !channel.format.tracks_incidents() {
+                continue;
+            }
         }
         told.insert(channel.name, answer.is_ok());
     }
@@ -79,7 +101,7 @@ async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Prob
         let Err(problem) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await else {
             return;
         };
-        tracing::warn!(channel, problem, "end of an alarm not sent");
+        tracing::warn!(channel, %problem, "end of an alarm not sent");
         sleep(notify::REPEAT_INTERVAL).await;
     }
 }
@@ -87,17 +109,17 @@ async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Prob
 fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
     let name = &shared.config.name;
     let report = Report::observed(
-        format!("no quorum: node {name} reaches no majority of the nodes; without one, no task starts"),
+        format!(
+            "no quorum: node {name} reaches no majority of the nodes; without one, only the local tasks of each server start"
+        ),
         "start the other nodes, or check the network between them; `schedcli cluster nodes` shows who answers",
     );
     Problem::new(ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")), report, shared.clock.now())
 }
 
-/// Whether this node should send the alarm, which is the case if no reachable member has a lower id. A cluster that was restored from a
-/// backup sends nothing until its scheduler is started.
+/// Whether this node should send the alarm, which is the case if no reachable member has a lower id.
 async fn should_send_alarm(shared: &SharedNodeState) -> bool {
-    let config = Config::read(&shared.replica.view()).or_stop();
-    if config.default_channels().is_empty() || shared.metadata().restored_from.is_some() {
+    if alarm_channels(shared).is_empty() {
         return false;
     }
     let this = shared.replica.node();

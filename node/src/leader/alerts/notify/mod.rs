@@ -399,20 +399,46 @@ pub(crate) async fn send_directly(
     channel: &str,
     problem: &Problem,
     stage: Stage,
-) -> Result<String, String> {
+) -> Result<String, Answer> {
     let to = NotifyTarget::Channel(channel.to_owned());
     let (endpoint, message) = {
         let (view, notice) = (shared.replica.view(), Notification::for_problem(&to, problem, stage, problem.since));
-        (Endpoint::resolve(shared, &view, "", &to)?, Message::new(shared, &view, vec![notice]))
+        (Endpoint::resolve(shared, &view, "", &to).map_err(Answer::new)?, Message::new(shared, &view, vec![notice]))
     };
     match Sender::new(shared).send_all(&endpoint, &[message]).await {
         SendOutcome::Taken(answer) => Ok(answer.to_string()),
-        SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer.to_string()),
+        SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer),
     }
 }
 
+/// Returns a future that resolves the incidents of a PagerDuty channel, with one attempt. Call this function before the channel is deleted,
+/// while its address is known, and run the future afterwards. Alertmanager needs no such step, because its alerts expire.
+pub(crate) fn prepare_resolving(shared: &SharedNodeState, channel: &str) -> Option<impl Future<Output = ()> + use<>> {
+    let (view, to) = (shared.replica.view(), NotifyTarget::Channel(channel.to_owned()));
+    let endpoint = Endpoint::resolve(shared, &view, "", &to).ok().filter(|found| found.format == Format::PagerDuty)?;
+    // Include the newest waiting notifications: a problem may have closed, or moved to another channel, just before.
+    let meta = state::read_counters_and_flags(&view).or_stop();
+    let numbers = (meta.notice_head..meta.notice_tail).rev().take(NOTICES_PER_PAGE);
+    let mut waiting: Vec<Notification> =
+        numbers.filter_map(|n| read_record(&view, &Key::Notice(n)).or_stop()).collect();
+    waiting.retain(|notice| notice.to == to);
+    let (sender, mut messages) = (Sender::new(shared), Vec::new());
+    for mut notice in read_alert_state(&view, &to, waiting, shared.clock.now()).or_stop() {
+        if let Event::Problem { stage, .. } = &mut notice.event {
+            *stage = Stage::Closed;
+        }
+        messages.push(Message::new(shared, &view, vec![notice]));
+    }
+    meta.restored_from.is_none().then_some(async move {
+        if let SendOutcome::Later(problem) | SendOutcome::Refused(problem) = sender.send_all(&endpoint, &messages).await
+        {
+            tracing::warn!(%to, %problem, "incidents not resolved");
+        }
+    })
+}
+
 /// Sends a test message to a channel. Returns the receiver's response, as `Ok` if the message was accepted and as `Err` otherwise.
-pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, String> {
+pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, Answer> {
     let name = &channel.name;
     let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
     let report = Report::observed(text, "");

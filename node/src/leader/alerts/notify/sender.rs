@@ -16,8 +16,9 @@ use sched_worker::executors::{MailExecutor, MailOptions, Outcome, egress_client,
 use std::fmt;
 use std::time::Duration;
 
-/// Timeout for sending one request and receiving its response.
-const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for sending one request and receiving its response. It exceeds the client's connect timeout, so that a failure to connect is
+/// reported as such.
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(11);
 /// Limits for a response body: the number of bytes read, and the number of characters shown.
 const ANSWER_BYTES_MAX: usize = 4096;
 const ANSWER_CHARS_MAX: usize = 300;
@@ -42,6 +43,8 @@ pub(crate) struct Answer {
     pub(super) body: String,
     /// The delay that the receiver requested with `Retry-After`.
     pub(super) retry_after: Option<Duration>,
+    /// Whether the receiver may have the message although the attempt failed.
+    pub(crate) is_in_doubt: bool,
 }
 
 impl Answer {
@@ -139,11 +142,22 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
             let retry_after =
                 requested_delay_ms(status, response.headers(), clock::wall_clock_now()).map(Duration::from_millis);
             let body = shortened_to(to.mask(&read_answer(response).await).trim(), ANSWER_CHARS_MAX).to_string();
-            classify_http_status(status, Answer { status: format!("answered {status}"), body, retry_after })
+            classify_http_status(
+                status,
+                Answer {
+                    status: format!("answered {status}"),
+                    body,
+                    retry_after,
+                    is_in_doubt: status.is_server_error(),
+                },
+            )
         }
         // Strip the URL from errors, because webhook URLs are secret and must not be logged.
         Err(e) if e.is_builder() => SendOutcome::Refused(Answer::new(format_error_chain(&e.without_url()))),
-        Err(e) => SendOutcome::Later(Answer::new(format_error_chain(&e.without_url()))),
+        Err(e) => SendOutcome::Later(Answer {
+            is_in_doubt: !e.is_connect(),
+            ..Answer::new(format_error_chain(&e.without_url()))
+        }),
     }
 }
 
