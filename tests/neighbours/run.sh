@@ -324,12 +324,13 @@ test_channel_ntfy_and_mail() {
     export SCHED_SMTP_RELAY SCHED_SMTP_TLS=none SCHED_SMTP_FROM=sched@example.org
     helper ntfy serve --listen-http "$push" --visitor-request-limit-exempt-hosts 127.0.0.1
     helper mailpit --smtp "$SCHED_SMTP_RELAY" --listen "$inbox" --disable-version-check --smtp-disable-rdns
-    cluster 1
+    SCHED_WEB_URL=https://127.0.0.1:7400 cluster 1
     schedcli channel set phone "http://$push/ops" --format ntfy
     schedcli channel set mail mailto:ops@example.org
     schedcli config set notify=phone,mail
     fail_backup
     eventually "ntfy has it" pushes_are '.[0] | (.message | contains("C:\\new is full")) and (.click | endswith("/ui/runs/1:1"))'
+    pushes_are '.[0] | .title == "sched backup" and .tags == ["rotating_light"]'
     eventually "the mail arrives" mails_are '.messages[0].Subject | startswith("backup failed at")'
     curl -sS "http://$inbox/api/v1/message/latest" | jq -e '.Text | contains("C:\\new is full")'
     # Exim refuses a line above 998 bytes, which Mailpit accepts.
@@ -342,7 +343,7 @@ test_channel_ntfy_and_mail() {
 
 # The libraries of Slack and Microsoft accept the messages. Their services cannot run here.
 test_channel_chats() {
-    cluster 1
+    SCHED_WEB_URL=https://127.0.0.1:7400 cluster 1
     port=$(free_port)
     helper "$tools/python/bin/python" "$top/tests/neighbours/chats.py" "$port" "$tools"
     for format in slack teams; do

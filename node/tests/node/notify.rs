@@ -112,6 +112,7 @@ async fn start_mail_relay() -> (String, UnboundedReceiver<Vec<String>>) {
 async fn mails_are_sent_for_a_failure_and_for_every_end() {
     let (address, mut received) = start_mail_relay().await;
     let one = TestNode::start_with(|settings| {
+        settings.web_url = Some("https://127.0.0.1:7400".into());
         settings.common.smtp_relay = Some(address);
         settings.common.smtp_tls = Some(SmtpTls::None);
         settings.common.smtp_from = Some("sched@example.org".into());

@@ -44,8 +44,8 @@ fn two_commands_bring_an_earlier_failure_to_a_channel_once() {
         fail_backup(cluster).await?;
         let hook = Hook::start_as_default(cluster).await?;
         let sent = hook.wait_for_problem("opened failing:1", MESSAGE_TIMEOUT).await?;
-        let link = format!("https://{}/ui/runs/1:1", cluster.nodes[0].client);
-        for part in ["backup failed at", "exit code 1", "no space for ***", &link] {
+        ensure!(!sent.body.to_string().contains("/runs/"), "a link without --web-url: {sent:?}");
+        for part in ["backup failed at", "exit code 1", "no space for ***"] {
             ensure!(text(&sent.body, "text")?.contains(part), "{part}: {sent:?}");
         }
         require_everywhere(cluster, "failing", "exit code 1").await?;

@@ -64,11 +64,15 @@ fn markdown(text: &Text) -> String {
     }
 }
 
+fn with_link(text: String, url: &str) -> String {
+    if url.is_empty() { text } else { format!("{text}\n<{url}>") }
+}
+
 /// Formats the message text for Slack and Slack-compatible chat services.
 fn slack_text(message: &Message, chars_max: usize) -> String {
     let write = |text: &Text| {
         let escaped = markdown(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-        format!("{escaped}\n<{}>", text.url)
+        with_link(escaped, &text.url)
     };
     message.fit(write, |text| text.encode_utf16().count() <= chars_max)
 }
@@ -123,7 +127,7 @@ fn slack(message: &Message) -> Value {
 }
 
 fn discord(message: &Message) -> Value {
-    let write = |text: &Text| format!("{}\n<{}>", markdown(text), text.url);
+    let write = |text: &Text| with_link(markdown(text), &text.url);
     let content = message.fit(write, |text| text.encode_utf16().count() <= DISCORD_CONTENT_CHARS_MAX);
     json!({"content": content, "allowed_mentions": {"parse": []}})
 }
@@ -135,7 +139,8 @@ fn teams(message: &Message) -> Value {
         let details = text.details.lines().filter(|line| !line.is_empty()).map(|line| block(line, "Monospace"));
         let body: Value = [block(&text.headline, "Default")].into_iter().chain(details).collect();
         let open = json!({"type": "Action.OpenUrl", "title": "Open the dashboard", "url": text.url});
-        let card = json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": [open]});
+        let actions = Vec::from_iter((!text.url.is_empty()).then_some(open));
+        let card = json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": actions});
         json!({"type": "message", "attachments": [{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}]})
     };
     message.fit(write, |body| body.to_string().len() <= TEAMS_BODY_BYTES_MAX)
@@ -143,8 +148,26 @@ fn teams(message: &Message) -> Value {
 
 fn ntfy(message: &Message, topic: &str) -> Value {
     let is_urgent = message.items.iter().any(|item| !item.is_closed() && item.severity() == "critical");
-    let priority = if is_urgent { 4 } else { 3 };
-    let write = |text: &Text| json!({"topic": topic, "message": plain(text), "click": text.url, "priority": priority});
+    // ntfy shows these tags as icons.
+    let (priority, tag) = match () {
+        () if is_urgent => (4, "rotating_light"),
+        () if message.items.iter().all(Item::is_closed) => (3, "white_check_mark"),
+        () => (3, "bell"),
+    };
+    let title = match &message.items[..] {
+        [item] => defuse(&format!("sched {}", item.notice.report.subject())),
+        _ => "sched".to_owned(),
+    };
+    let write = |text: &Text| {
+        json!({
+            "topic": topic,
+            "title": title.trim(),
+            "tags": [tag],
+            "message": plain(text),
+            "click": text.url,
+            "priority": priority,
+        })
+    };
     message.fit(write, |body| body.to_string().len() <= NTFY_BODY_BYTES_MAX)
 }
 
@@ -152,6 +175,7 @@ fn pagerduty(message: &Message, item: &Item, routing_key: &str) -> Option<Value>
     let Event::Problem { id, .. } = &item.notice.event else {
         return None;
     };
+    let link = (!item.url.is_empty()).then(|| json!({"href": item.url, "text": "Open the dashboard"}));
     let summary = defuse(&item.sentence);
     Some(json!({
         "routing_key": routing_key,
@@ -159,12 +183,12 @@ fn pagerduty(message: &Message, item: &Item, routing_key: &str) -> Option<Value>
         "dedup_key": hash_to_id(&format!("{} {} {id}", message.cluster, id.namespace)),
         "payload": {
             "summary": summary[..summary.floor_char_boundary(PAGERDUTY_SUMMARY_BYTES_MAX)],
-            "source": message.dashboard,
+            "source": format!("sched {}", message.cluster),
             "severity": item.severity(),
             "class": id.kind.as_str(),
             "custom_details": {"output": defuse(&item.notice.report.last_lines())},
         },
-        "links": [{"href": item.url, "text": "Open the dashboard"}],
+        "links": link.as_slice(),
     }))
 }
 
@@ -236,6 +260,29 @@ mod tests {
             format!("[shop] backup failed at 02:31 CET (5 Jan).\n```\ndisk full\n```\n<{DASHBOARD}/runs/1:87>");
         assert_eq!(slack(&message)["text"], expected);
         assert_eq!(discord(&message)["content"], expected);
+    }
+
+    #[test]
+    fn ntfy_has_a_title_and_a_tag() {
+        for (stage, tag) in [(Stage::Opened, "rotating_light"), (Stage::Closed, "white_check_mark")] {
+            let body = ntfy(&message(1, stage, "failed", ""), "t");
+            assert_eq!([&body["title"], &body["tags"][0]], ["sched backup", tag]);
+        }
+    }
+
+    #[test]
+    fn message_has_no_link_without_a_web_url() {
+        for mut message in [1, 2].map(|count| message(count, Stage::Opened, "failed", "")) {
+            message.dashboard.clear();
+            message.items = message.items.into_iter().map(|item| Item::new(item.notice, &TimeZone::UTC, "")).collect();
+            let incident = pagerduty(&message, &message.items[0], "k").unwrap();
+            for body in [slack(&message), discord(&message), teams(&message), ntfy(&message, "t"), incident] {
+                assert!(
+                    ["<", "/runs", "/now", "dashboard"].iter().all(|part| !body.to_string().contains(part)),
+                    "{body}"
+                );
+            }
+        }
     }
 
     #[test]

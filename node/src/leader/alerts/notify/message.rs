@@ -23,9 +23,9 @@ const OUTPUT_LINE_CHARS_MAX: usize = 120;
 /// A stored notification, together with the text and the link that the leader generates for it.
 pub(super) struct Item {
     pub(super) notice: Notification,
-    /// Description of the event. Times are shown in the time zone of the task's schedule.
+    /// Description of the event. Times are shown in the time zone of the message's first task that has a zone.
     pub(super) sentence: String,
-    /// URL of the dashboard page that the notification links to.
+    /// URL of the dashboard page that the notification links to; empty without `--web-url`.
     pub(super) url: String,
 }
 
@@ -52,6 +52,7 @@ impl Item {
         // Failed calls are retried on the page of their job.
         let is_about_job = matches!(report.incident, Incident::CallsFailed { .. } | Incident::CallsSettled(_));
         let url = match (report.run.filter(|_| !is_about_job), report.task) {
+            _ if dashboard.is_empty() => String::new(),
             (Some(run), _) => format!("{dashboard}/runs/{run}"),
             (_, Some(task)) => format!("{dashboard}/tasks/{task}"),
             _ => format!("{dashboard}/now"),
@@ -97,7 +98,7 @@ pub(super) struct Message {
     pub(super) items: Vec<Item>,
     /// Id of the cluster.
     pub(super) cluster: String,
-    /// URL of the dashboard.
+    /// URL of the dashboard; empty without `--web-url`.
     pub(super) dashboard: String,
     pub(super) now: Timestamp,
 }
@@ -114,14 +115,17 @@ pub(super) struct Text {
 impl Message {
     pub(super) fn new(shared: &SharedNodeState, view: &impl View, notices: Vec<Notification>) -> Self {
         let dashboard = match shared.config.web_url.as_str() {
-            "" => format!("https://{}/ui", shared.config.advertise),
+            // The node's own address is no substitute: browsers reject its certificate, and a phone may not know its name.
+            "" => String::new(),
             url => format!("{url}/ui"),
         };
-        let item = |notice: Notification| {
-            let task = notice.report.task.and_then(|task| state::task(view, task).or_stop());
-            let zone = task.and_then(|task| shared.zones.zone(task.spec.time_zone()?));
-            Item::new(notice, &zone.unwrap_or(TimeZone::UTC), &dashboard)
-        };
+        // All times of a message are in one zone, so that the reader can compare them.
+        let zone = notices.iter().find_map(|notice| {
+            let task = state::task(view, notice.report.task?).or_stop()?;
+            shared.zones.zone(task.spec.time_zone()?)
+        });
+        let zone = zone.unwrap_or(TimeZone::UTC);
+        let item = |notice| Item::new(notice, &zone, &dashboard);
         Self {
             items: notices.into_iter().map(item).collect(),
             cluster: shared.cluster_id(),
@@ -151,6 +155,7 @@ impl Message {
                 let start = output.ceil_char_boundary(output.len() - output.len() * size / DESCRIBED_ITEMS_MAX);
                 (shortened_to(&item.sentence, 100 + 40 * size), output[start..].to_owned(), item.url.clone())
             }
+            _ if self.dashboard.is_empty() => (self.count_stages(), self.list(size), String::new()),
             _ => (self.count_stages(), self.list(size), format!("{}/now", self.dashboard)),
         };
         Text { headline: defuse(&headline), details: defuse(&details), url }

@@ -440,7 +440,7 @@ pub(crate) fn prepare_resolving(shared: &SharedNodeState, channel: &str) -> Opti
 /// Sends a test message to a channel. Returns the receiver's response, as `Ok` if the message was accepted and as `Err` otherwise.
 pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, Answer> {
     let name = &channel.name;
-    let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
+    let text = format!("{by} is testing this channel. Nothing is wrong.");
     let report = Report::observed(text, "");
     let problem = Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
     let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
