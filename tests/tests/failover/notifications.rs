@@ -40,6 +40,9 @@ fn pending_notification_is_delivered_after_leader_kill() {
 fn quorum_loss_raises_an_alarm_that_clears_on_recovery() {
     scenario(Plan::nodes(3), Duration::from_secs(240), async |cluster| {
         let hook = Hook::start_as_default(cluster).await?;
+        // No server listens at this address, so this chat gets neither the alarm nor its end.
+        cluster.cli_ok(&["channel", "set", "away", "http://127.0.0.1:9/", "--format=slack"]).await?;
+        cluster.cli_ok(&["config", "set", "notify=ops,away"]).await?;
         let survivor = cluster.follower().await?;
         let others: Vec<usize> = (0..3).filter(|index| *index != survivor).collect();
         for other in &others {
@@ -51,6 +54,9 @@ fn quorum_loss_raises_an_alarm_that_clears_on_recovery() {
             cluster.start(other)?;
         }
         hook.wait_for_problem("closed cluster:quorum", ALARM_LIMIT).await?;
+        cluster.cli(&["status"]).await?;
+        let log = cluster.nodes[survivor].log()?;
+        ensure!(!log.contains("end of an alarm not sent"), "{log}");
         Ok(())
     });
 }
