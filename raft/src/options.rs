@@ -64,9 +64,6 @@ pub struct Options {
     pub initial_cluster: Vec<String>,
     /// Peer addresses through which this new node joins an existing cluster, as a learner. Cannot be combined with `initial_cluster`.
     pub join: Vec<String>,
-    /// Whether this node may join if the initial members have already formed their cluster. If `false`, an existing cluster is an error,
-    /// because it means that this node has lost its data.
-    pub rejoin: bool,
     /// Gives the cluster key to nodes that do not have the key. If this is `None`, such nodes are rejected.
     pub key_holder: Option<Arc<dyn KeyHolder>>,
     /// Clock for the timestamp of each entry.
@@ -129,7 +126,6 @@ impl Options {
             name: String::new(),
             initial_cluster: Vec::new(),
             join: Vec::new(),
-            rejoin: false,
             key_holder: None,
             clock,
             // Get a random seed by hashing a constant with `RandomState`, which is randomly initialized. The standard library has no other

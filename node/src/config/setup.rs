@@ -1,17 +1,21 @@
-//! `schednode setup` makes this machine a member of a new cluster. The machine then runs a node and a worker. The system package must
+//! `schednode setup` makes this machine a member of a cluster. The machine then runs a node and a worker. The system package must
 //! already be installed.
 //!
 //! `schednode setup` writes the settings for the systemd services of the node and the worker, starts both services, and prints the command
-//! to run on the other members. It refuses to change a node that belongs to another cluster, and does not add members to an existing
-//! cluster.
+//! to run on the other members. It refuses to change a node that belongs to another cluster. On a reinstalled member, the node
+//! joins the existing cluster, whose leader gives it the vote of its predecessor.
 
 use data_encoding::BASE64;
+use sched_client::machine::systemctl;
+use sched_client::{Client, v1};
 use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths, replace_private_file};
 use sched_worker::config::check_member_addresses;
 use sched_worker::service::{SETTINGS_DIR, Service, read_input};
-use std::net::{ToSocketAddrs as _, UdpSocket};
+use std::net::{TcpStream, ToSocketAddrs as _, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use tower::BoxError;
 
 /// Home folder of the user account that the node runs as. The system package creates it.
@@ -19,6 +23,10 @@ const NODE_HOME: &str = "/var/lib/sched";
 const LOOPBACK: &str = "127.0.0.1";
 const CLIENT_PORT: u16 = crate::config::PORT_DEFAULT;
 const PEER_PORT: u16 = crate::config::PEER_PORT_DEFAULT;
+/// Time in which a running member accepts a connection, and in which a new node finds an existing cluster.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for a new node to copy the state and get its vote.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Flags of `schednode setup`.
 #[derive(clap::Args, Debug)]
@@ -43,7 +51,7 @@ fn parse_user_name(name: &str) -> Result<String, &'static str> {
 /// Configures and starts the node and the worker, and saves an admin login for root. Returns the message to print.
 ///
 /// # Errors
-/// Fails if a flag is invalid, the machine already has a node of another cluster, or a service does not start.
+/// Fails if a flag is invalid, the machine already has a node of another cluster, a service does not start, or the node gets no vote.
 pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     let (mut node, mut worker) = (Service::open("schednode")?, Service::open("schedworker")?);
     let alone = [LOOPBACK.to_owned()];
@@ -68,6 +76,14 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
         return Err(format!(
             "this machine has a node of another cluster; to lose it and all its tasks, stop schednode and schedworker, and delete {} and the worker's data folder",
             data_dir.display()).into());
+    }
+    let running = members.iter().filter(|host| **host != members[own] && has_node(host)).count();
+    // With a new key, a reinstalled first member could never talk to the other members.
+    if running > 0 && stored.is_none() && given.is_none() {
+        let file = stored_file.display();
+        return Err(
+            format!("other members are running; add --read-key, and pipe in their `sudo base64 -w0 {file}`").into()
+        );
     }
     let key = stored.or(given).map_or_else(ClusterKey::generate, Ok)?;
     let contexts = paths::contexts_file_path(&|name| std::env::var_os(name)).ok_or("HOME is not set")?;
@@ -102,7 +118,9 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
         saved.current = Some(host.clone());
     })?;
 
-    let mut text = "Node and worker are running, and root is logged in.\n".to_owned();
+    let outcome = sched_worker::daemon::runtime()?.block_on(wait_for_vote(host, &key, running + 1 < members.len()));
+    let outcome = outcome.map_err(|e| format!("{e}; see `schedcli status` and `journalctl --unit schednode`"))?;
+    let mut text = format!("Node and worker are running, and root is logged in. The node {outcome}.\n");
     if members.len() > 1 && !args.read_key {
         let (key, all) = (BASE64.encode(key.to_pem().as_bytes()), members.join(","));
         let users = if users.is_empty() { users } else { format!(" --allow-users {users}") };
@@ -113,6 +131,36 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
         );
     }
     Ok(text)
+}
+
+/// Whether the peer port of `host` accepts connections.
+fn has_node(host: &str) -> bool {
+    let mut addresses = (host, PEER_PORT).to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| TcpStream::connect_timeout(&address, CONTACT_TIMEOUT).is_ok())
+}
+
+/// Waits until this machine's node votes and its predecessor is gone, and describes the outcome. A new cluster needs all its members, so
+/// with `lacks_members` it is enough that the node replies and has found no cluster.
+async fn wait_for_vote(host: &str, key: &ClusterKey, lacks_members: bool) -> Result<&'static str, BoxError> {
+    let start = Instant::now();
+    while start.elapsed() < VOTE_TIMEOUT {
+        systemctl(&["is-active", "schednode"]).map_err(|_| "the node has stopped")?;
+        // A new client knows no other node that could reply in place of this machine's node.
+        let client = Client::builder().endpoints([format!("{host}:{CLIENT_PORT}")]).credentials(key.admin_token());
+        if let Ok(status) = client.build()?.status().await {
+            let here = status.nodes.iter().filter(|node| node.peer_address == format!("{host}:{PEER_PORT}"));
+            if status.confirmed
+                && here.map(|node| node.id == status.node && node.role() != v1::NodeRole::Learner).eq([true])
+            {
+                return Ok("is a voter");
+            }
+            if lacks_members && status.cluster.is_empty() && start.elapsed() > CONTACT_TIMEOUT {
+                return Ok("waits for the other members");
+            }
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+    Err("the node has no vote yet, and keeps trying".into())
 }
 
 fn read_key() -> Result<ClusterKey, String> {

@@ -188,7 +188,6 @@ impl Node {
         options.key_holder = Some(entrance.clone());
         if let Some(set) = &set {
             options.initial_cluster = set.peers(&config, is_new).await;
-            options.rejoin = true;
         }
         let replica = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
         let replica = replica.map_err(|e| RaftError::Stopped(e.to_string()))??;

@@ -6,8 +6,8 @@
 //! the first membership to its log; the others receive it as followers.
 //!
 //! A crash at any point is harmless: the agreement is read again, and a node writes the first membership only if its log has never held a
-//! membership. A member that lost its data folder returns with a new node id, which is not in the agreement. It is refused and must join
-//! instead. So one list can never create two clusters.
+//! membership. A member that lost its data folder returns with a new node id, which is not in the agreement. It joins the existing
+//! cluster as a learner. So one list can never create two clusters.
 
 use crate::core::RaftGroup;
 use crate::error::RaftError;
@@ -151,15 +151,7 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<AgreementOutcome, RaftE
             match answer.and_then(|reply| check_not_bootstrapped(core, &list, reply)) {
                 Ok(reply) => replies.push((address, reply)),
                 Err(BootstrapError::Temporary(why)) => waiting.push(format!("{address}: {why}")),
-                Err(BootstrapError::Exists(cluster)) if core.options.rejoin => {
-                    return Ok(AgreementOutcome::Exists(cluster));
-                }
-                Err(BootstrapError::Exists(cluster)) => {
-                    let cluster = hex(&cluster);
-                    return Err(RaftError::Bootstrap(format!(
-                        "{address} already belongs to cluster {cluster}; start this node with --join in place of --initial-cluster"
-                    )));
-                }
+                Err(BootstrapError::Exists(cluster)) => return Ok(AgreementOutcome::Exists(cluster)),
                 Err(BootstrapError::Permanent(why)) => return Err(RaftError::Bootstrap(format!("{address} {why}"))),
             }
         }

@@ -53,31 +53,16 @@ async fn bootstrap_works_when_all_start_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_node_cannot_bootstrap_with_a_member_of_another_cluster() {
-    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
-    let mut late = Node::new();
-    let list = vec![cluster.nodes[0].address.to_string(), late.address.to_string()];
-    let replica = late.start(|options| options.initial_cluster = list).await;
-    let refused = replica.wait_bootstrapped(TEST_TIMEOUT).await;
-    assert!(
-        matches!(&refused, Err(RaftError::Bootstrap(why)) if why.contains("already belongs to cluster")),
-        "{refused:?}"
-    );
-    drop(replica);
-    late.stop().await;
-    cluster.stop_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_that_lost_its_folder_must_join() {
+async fn member_that_lost_its_folder_joins_without_a_vote() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let lost = cluster.follower(leader);
     cluster.stop(lost).await;
     cluster.nodes[lost].dir = tempfile::tempdir().unwrap();
     let replica = cluster.start(lost).await;
-    let refused = replica.wait_bootstrapped(TEST_TIMEOUT).await;
-    assert!(matches!(&refused, Err(RaftError::Bootstrap(why)) if why.contains("join")), "{refused:?}");
+    replica.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
+    let members = cluster.replica(leader).members();
+    assert!(members.iter().any(|member| member.node == replica.node() && !member.voter));
     submit_one(cluster.replica(leader)).await.unwrap();
     drop(replica);
     cluster.stop_all().await;

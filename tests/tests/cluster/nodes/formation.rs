@@ -59,23 +59,12 @@ fn initial_members_are_ignored_with_existing_data() {
 }
 
 #[test]
-fn wiped_node_forms_no_second_cluster() {
+fn wiped_node_replaces_its_predecessor_with_the_same_settings() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let before = check_nodes_agree(cluster).await?;
         let wiped = cluster.follower().await?;
         cluster.kill9(wiped).await?;
         std::fs::remove_dir_all(&cluster.nodes[wiped].data)?;
-        cluster.start(wiped)?;
-        // The two others already belong to a cluster, which does not know the wiped node.
-        let status = cluster.wait_for_exit(wiped, EXIT_TIMEOUT).await?;
-        let log = cluster.nodes[wiped].log()?;
-        ensure!(
-            status.code() == Some(78) && log.contains("already belongs") && log.contains("--join"),
-            "{status}: {log}"
-        );
-        // As the message says. The node then takes the place of its former self.
-        let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer.clone()).collect();
-        cluster.nodes[wiped].set_arguments(vec!["--join".to_owned(), peers.join(",")]);
         cluster.start(wiped)?;
         eventually("the new node has replaced the lost one", SCENARIO_TIMEOUT / 2, async || {
             let (nodes, id) = (cluster.json(&["cluster", "nodes"]).await?, cluster.nodes[wiped].id()?.to_string());
