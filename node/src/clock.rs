@@ -89,6 +89,11 @@ impl Clock {
         }
     }
 
+    /// Returns how far the wall clock is ahead of leader time.
+    pub fn wall_ahead_ms(&self) -> i64 {
+        (self.wall)().millis_since(self.now())
+    }
+
     /// Makes this clock return the wall clock time from now on, even while this node is the leader.
     pub fn follow_wall_clock(&self) {
         self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);

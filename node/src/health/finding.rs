@@ -79,7 +79,7 @@ impl FindingKind {
             Self::Behind => ("behind", "nodes", Warning, Alarm(SHORT_GRACE_PERIOD)),
             Self::LowDisk => ("disk", "disk", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::FaultyWorker => ("worker", "workers", Error, Alarm(SHORT_GRACE_PERIOD)),
-            Self::WrongClock => ("clock", "clock", Error, Status),
+            Self::WrongClock => ("clock", "clock", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::DriftingClock => ("clock", "clock", Warning, Check),
             Self::Membership => ("members", "nodes", Warning, Check),
             Self::ZoneData => ("zones", "zones", Warning, Check),

@@ -146,10 +146,10 @@ impl ClockJumpDetector {
     }
 }
 
-/// Whether all other voters have answered and their clocks confirm leader time.
+/// Whether all voters have answered and their clocks confirm leader time.
 fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
     let known = term.clocks.lock();
-    known.len() + 1 == voters && !known.iter().any(ClockSkew::exceeds_limit)
+    known.len() == voters && !known.iter().any(ClockSkew::exceeds_limit)
 }
 
 /// Rewinds the time in the replicated state to match the leader's clock. Occurrences that were already started or skipped are not handled
@@ -163,7 +163,8 @@ async fn rewind_clock(term: &LeaderTerm, ms: i64) {
 }
 
 fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[ClockSkew]) -> ClockCheckResult {
-    let ahead_ms = differences.iter().map(|d| d.ahead_ms).collect();
+    // This node votes with leader time, so its wall clock must not count as a second vote.
+    let ahead_ms = differences.iter().filter(|d| d.node != shared.replica.node().0).map(|d| d.ahead_ms).collect();
     evaluate_clocks(voters, ahead_ms, shared.metadata().now.millis_since(shared.clock.now()))
 }
 
@@ -256,10 +257,14 @@ impl LeaderTerm {
 }
 
 /// Asks the other voters for their current time, and waits until `enough` voters have replied. Voters that time out are left out.
+/// The result includes this node's wall clock, because leader time does not follow its jumps.
 pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let others = other_voters(shared).into_iter();
     let asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
-    asked.filter_map(std::future::ready).take(enough).collect().await
+    let mut skews: Vec<_> = asked.filter_map(std::future::ready).take(enough).collect().await;
+    let address = shared.config.advertise.clone();
+    skews.push(ClockSkew { node: shared.replica.node().0, address, ahead_ms: shared.clock.wall_ahead_ms() });
+    skews
 }
 
 async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockSkew> {

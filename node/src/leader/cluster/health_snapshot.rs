@@ -55,16 +55,17 @@ pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Ve
         return vec![this_node(shared)];
     }
     let health = |member: Member| {
-        if member.node == shared.replica.node() {
-            return MemberHealth { member, ..this_node(shared) };
-        }
         let id = member.node.0;
+        let clock_ahead_ms =
+            term.and_then(|term| Some(term.clocks.lock().iter().find(|skew| skew.node == id)?.ahead_ms));
+        if member.node == shared.replica.node() {
+            return MemberHealth { member, clock_ahead_ms, ..this_node(shared) };
+        }
         MemberHealth {
             member,
             disk_low: term.is_some_and(|term| term.low_disks.lock().contains(&id)),
             worker_fault: term.and_then(|term| term.faulty_workers.lock().get(&id).cloned()),
-            clock_ahead_ms: term
-                .and_then(|term| Some(term.clocks.lock().iter().find(|skew| skew.node == id)?.ahead_ms)),
+            clock_ahead_ms,
             zone_data: term.and_then(|term| Some(term.members.lock().get(&id)?.zone_data.clone())),
         }
     };

@@ -43,6 +43,26 @@ fn three_nodes_continue_after_a_clock_correction() {
     run_clock_correction_scenario(3);
 }
 
+#[test]
+fn clock_jump_on_the_leader_is_reported() {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
+        let library = shim::compile_library(cluster.folder())?;
+        let (mut sites, mut shims) = (loopback_sites(3)?, Vec::new());
+        for (site, name) in sites.iter_mut().zip(["clock0", "clock1", "clock2"]) {
+            let shim = Shim::new(cluster.file(name))?;
+            site.environment = shim.environment(&library);
+            shims.push(shim);
+        }
+        cluster.add_initial_nodes(Plan::nodes(3).with_sites(sites).not_started())?;
+        cluster.start_all().await?;
+        cluster.run_sample_task().await?;
+        let leader = cluster.leader().await?;
+        let id = cluster.nodes[leader].status().await?.node.to_string();
+        shims[leader].set_clock(CLOCK_SKEW_MS)?;
+        check_skew_reported(cluster, &id, "ahead").await
+    });
+}
+
 /// All clocks start a year ahead, as on machines without a battery, and NTP corrects them later. The cluster must not wait a year for
 /// occurrences planned with the wrong clocks, and must run new tasks at the true time.
 fn run_clock_correction_scenario(nodes: usize) {
