@@ -32,7 +32,7 @@ pub struct Provider {
 /// A rule that grants a role to every person who has the given claims.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SignOnRule {
-    /// Claims that must all match exactly.
+    /// Claims that must all match exactly, except that `email` matches in any case.
     pub claims: BTreeMap<String, String>,
     /// The role, namespaces and tasks that a matching person gets.
     pub grant: Grant,
@@ -56,8 +56,12 @@ impl Provider {
 
     /// Returns the rules that match a person's claims.
     pub fn matching_rules<'a>(&'a self, claims: &'a Claims) -> impl Iterator<Item = &'a SignOnRule> {
-        let has =
-            move |(name, value): (&String, &String)| claims.iter().any(|claim| (&claim.0, &claim.1) == (name, value));
+        // Only ASCII letters are folded. Unicode would make another person's address match, for example with the Kelvin sign for a k.
+        let has = move |(name, value): (&String, &String)| {
+            claims.iter().any(|(key, given)| {
+                key == name && (given == value || key == "email" && given.eq_ignore_ascii_case(value))
+            })
+        };
         self.rules.iter().filter(move |rule| rule.claims.iter().all(has))
     }
 
@@ -101,5 +105,24 @@ impl SignOnRule {
             return Err(Rejection::invalid("role", problem));
         }
         Rights::from(self.grant.clone()).check()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::AllowList;
+
+    #[test]
+    fn only_addresses_match_in_any_case() {
+        for (name, given, expected) in
+            [("email", "Kim@Example.org", 1), ("email", "\u{212a}im@example.org", 0), ("sub", "Kim@Example.org", 0)]
+        {
+            let grant = Grant { role: Role::Viewer, namespaces: AllowList::ANY, tasks: AllowList::ANY };
+            let rule = SignOnRule { claims: [(name.to_owned(), "kim@example.org".to_owned())].into(), grant };
+            let provider = Provider { rules: vec![rule], ..Provider::default() };
+            let claims = Claims::from([(name.to_owned(), given.to_owned())]);
+            assert_eq!(provider.matching_rules(&claims).count(), expected, "{name}={given}");
+        }
     }
 }

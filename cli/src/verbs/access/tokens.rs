@@ -185,7 +185,10 @@ async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliE
         let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
         // Also revoke all other tokens of the same person. A person's tokens can have different names if the person's mail address has
         // changed.
-        let named = tokens.iter().filter(|token| token.name == *name);
+        // An address matches in any case, but subjects that differ in case are different people.
+        let named = tokens
+            .iter()
+            .filter(|token| token.name == *name || name.contains('@') && token.name.eq_ignore_ascii_case(name));
         let people: Vec<&String> = named.flat_map(|token| &token.person).chain([name]).collect();
         let is_meant = |token: &&v1::AccessToken| {
             token.name == *name || token.person.as_ref().is_some_and(|person| people.contains(&person))
