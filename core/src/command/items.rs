@@ -66,4 +66,6 @@ pub struct NeededOccurrence {
     pub generation: u64,
     /// Scheduled time of the occurrence. `None` if the leader found no matching occurrence.
     pub at: Option<Timestamp>,
+    /// Whether the leader must pair the run again when this occurrence has finished, because the run may need others (`needs_all`).
+    pub is_partial: bool,
 }

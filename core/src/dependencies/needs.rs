@@ -11,7 +11,7 @@
 
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
-use crate::history::outcomes::outcome_at;
+use crate::history::outcomes::{find_record, outcome_at};
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
 use crate::run::WaitReason::Needing;
@@ -27,6 +27,8 @@ use crate::time::Timestamp;
 /// Maximum number of runs to read from each index when looking up the run for an occurrence. A small limit is enough, because the search
 /// only has to skip manual runs that are scheduled for the same millisecond.
 const RUNS_PER_INSTANT_MAX: usize = 16;
+/// Maximum number of occurrences of one task that a run can need. Each costs the leader a search. A week has half as many minutes.
+const OCCURRENCES_MAX: usize = 20_000;
 
 impl Run {
     /// Whether the run still waits for at least one upstream run.
@@ -69,7 +71,7 @@ impl PairingInputs<'_> {
         let (mut pairs, at) = (Vec::new(), self.time_before_jitter(own, at)?);
         for name in &own.1.policy.needs {
             let task = read_record(view, &Key::Name(&own.1.namespace, name))?;
-            pairs.push(match self.find_occurrence(view, at, task.unwrap_or(TaskId(0)))?.at {
+            pairs.push(match self.find_occurrence(view, None, at, task.unwrap_or(TaskId(0)))?.at {
                 Some(at) => format!("{name} at {at}"),
                 None if task.is_none() => format!("{name} (no such task, so the run will fail)"),
                 None => format!("{name} (no such occurrence, so the run will fail)"),
@@ -93,28 +95,65 @@ impl PairingInputs<'_> {
         Ok(catch_panic(search).flatten())
     }
 
+    /// Returns a task's newest occurrence at or before `at`: its scheduled time, and its time before jitter.
+    fn find_latest(
+        &mut self,
+        task: &Task,
+        status: &TaskStatus,
+        at: Timestamp,
+    ) -> Result<Option<(Timestamp, Timestamp)>, StorageFault> {
+        let calendars = (self.calendars)(status)?;
+        let search = || {
+            let mut occurrences = Occurrences::new(&compile_schedule(&task.spec, self.zones).ok()?, &calendars);
+            if status.next == NextRun::Never && status.bounds.count.is_some() {
+                occurrences.set_end(status.last_scheduled?);
+            }
+            pair(at, &occurrences).map(|time| (time, occurrences.time_before_jitter(time)))
+        };
+        Ok(catch_panic(search).flatten())
+    }
+
     /// Returns the occurrence of the upstream `task` that a run depends on. `at` is the downstream run's scheduled time before jitter was
-    /// added.
+    /// added. With `since`, the run also needs all occurrences after that time, and waits for one unfinished occurrence after the other,
+    /// newest first.
     fn find_occurrence(
         &mut self,
         view: &impl View,
+        since: Option<Timestamp>,
         at: Option<Timestamp>,
         task: TaskId,
     ) -> Result<NeededOccurrence, StorageFault> {
-        let (mut generation, mut found) = (0, None);
-        if let Some((needed, status)) = read_task(view, task)? {
-            let calendars = (self.calendars)(&status)?;
-            let search = || {
-                let mut occurrences = Occurrences::new(&compile_schedule(&needed.spec, self.zones).ok()?, &calendars);
-                if status.next == NextRun::Never && status.bounds.count.is_some() {
-                    occurrences.set_end(status.last_scheduled?);
-                }
-                pair(at?, &occurrences)
-            };
-            generation = status.generation;
-            found = catch_panic(search).flatten();
+        let upstream = read_task(view, task)?;
+        let generation = upstream.as_ref().map_or(0, |(_, status)| status.generation);
+        let item = |at, is_partial| Ok(NeededOccurrence { task, generation, at, is_partial });
+        let Some(((needed, status), mut until)) = upstream.zip(at) else { return item(None, false) };
+        let moved_at = needed.last_change().schedule_set_at;
+        // Returns `None` for an occurrence that has neither a run nor an outcome.
+        let has_finished = |at| match find_run(view, &Need { task, at: Some(at), met_by: None })? {
+            Some(run) => Ok(Some(run.state == RunState::Finished)),
+            None => outcome_at(view, task, at).map(|found| found.map(|end| end == OccurrenceOutcome::Finished)),
+        };
+        let (mut newest, mut next) = (None, self.find_latest(&needed, &status, until)?);
+        for _ in 0..=OCCURRENCES_MAX {
+            let Some((mut time, plain)) = next else { return item(newest, false) };
+            next = self.find_latest(&needed, &status, plain.plus_millis(-1))?;
+            let from = next.map_or(time, |(before, _)| time.plus_millis(before.millis_since(time) / 2));
+            // The present schedule names a time at which an earlier schedule was in force, so a real occurrence stands in for that time.
+            // The search goes back only half a period, so that yesterday's run never counts as today's.
+            if time.max(needed.created_at) < moved_at && has_finished(time)?.is_none() {
+                let spans = find_record(view, task, false, from)?.unwrap_or_default().1.into_spans();
+                let ended = spans.filter_map(|span| Some(span.within(from, until)?.last));
+                time =
+                    ended.chain(status.last_scheduled.filter(|at| (from..=until).contains(at))).max().unwrap_or(time);
+            }
+            if since.is_none() || has_finished(time)? != Some(true) {
+                return item(Some(time), since.is_some());
+            }
+            newest = newest.or(Some(time));
+            next = next.filter(|(_, plain)| Some(*plain) > since);
+            until = from.plus_millis(-1);
         }
-        Ok(NeededOccurrence { task, generation, at: found })
+        item(None, false)
     }
 }
 
@@ -138,8 +177,12 @@ pub fn plan_release(
         None => inputs.time_before_jitter((&task, &status), run.scheduled_at)?,
         known => known,
     };
+    let since = match time_before_jitter.filter(|_| status.policy.needs_all) {
+        Some(at) => inputs.find_latest(&task, &status, at.plus_millis(-1))?.map(|(_, plain)| plain),
+        None => None,
+    };
     for need in &run.needs {
-        let found = inputs.find_occurrence(view, time_before_jitter, need.task)?;
+        let found = inputs.find_occurrence(view, since, time_before_jitter, need.task)?;
         is_new |= found.at.is_none() || found.at != need.at;
         needed.push(found);
     }

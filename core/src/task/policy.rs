@@ -54,6 +54,8 @@ pub struct Policy {
     pub stop_after: Option<u32>,
     /// Names of the upstream tasks. Each run of this task waits for their runs ([`crate::dependencies::needs`]).
     pub needs: Vec<String>,
+    /// Whether a run needs all upstream occurrences since its task's previous occurrence.
+    pub needs_all: bool,
     /// Policies that are copied into each run.
     pub run: RunPolicy,
 }
@@ -94,6 +96,7 @@ impl Default for Policy {
             parallel: None,
             stop_after: None,
             needs: Vec::new(),
+            needs_all: false,
             run: RunPolicy::default(),
         }
     }
@@ -167,6 +170,8 @@ pub static POLICIES: &[PolicyField] = &[
         "A run that has not finished this long after its scheduled time is killed and fails, even if tries remain"),
     policy!("needs" "NAME,…" "orders" |policy| PolicyValue::Tasks(&mut policy.needs),
         "Each run waits until these recurring tasks have finished their newest occurrence at or before its time, and gets their results"),
+    policy!("needs_all" "" "true" |policy| PolicyValue::Flag(&mut policy.needs_all),
+        "With `policy.needs`: wait for all their occurrences since this task's previous one"),
     policy!("priority" "N" "-7" |policy| PolicyValue::Priority(&mut policy.run.priority),
         "Among the due runs of its namespace, higher ones start first, then older ones: -100 to 100"),
     policy!("group" "NAME:LIMIT" "reports:2" |policy| PolicyValue::Group(&mut policy.run.group),

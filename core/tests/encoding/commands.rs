@@ -121,7 +121,7 @@ pub(super) fn commands() -> Vec<Command> {
             run: RUN,
             generation: 2,
             time_before_jitter: Some(t(950)),
-            needed: vec![NeededOccurrence { task: TaskId(3), generation: 4, at: Some(t(900)) }],
+            needed: vec![NeededOccurrence { task: TaskId(3), generation: 4, at: Some(t(900)), is_partial: true }],
         },
         Command::Retain { expired: vec![TaskId(1)], oldest: vec![TaskId(2)], requests_until: t(9) },
         Command::Update {

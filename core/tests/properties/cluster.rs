@@ -272,6 +272,18 @@ impl Records {
         earlier.into_iter().map(numbered).collect()
     }
 
+    /// Whether a task's schedule was changed after `at`.
+    pub(crate) fn is_moved_after(&self, id: u64, at: i64) -> bool {
+        let task: Task = self.get(&Key::Task(TaskId(id))).expect("a task");
+        time(at).max(task.created_at) < task.last_change().schedule_set_at
+    }
+
+    /// Returns the occurrence of the task `id` with which the leader has paired a run.
+    pub(crate) fn paired_occurrence(&self, of: (u64, u64), id: u64) -> Option<i64> {
+        let run: Run = self.get(&Key::Run(RunId::new(TaskId(of.0), of.1)))?;
+        run.needs.iter().find(|need| need.task.0 == id)?.at.map(Timestamp::as_millis)
+    }
+
     /// Returns the remembered outcome of an occurrence.
     pub(crate) fn outcome(&self, id: u64, at: i64) -> Option<&'static str> {
         Some(match outcome_at(&self.0, TaskId(id), time(at)).expect("readable")? {

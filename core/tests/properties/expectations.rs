@@ -450,6 +450,10 @@ fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)
         times.into_iter().rfind(|time| task.definition.time_before_jitter(*time) <= at)
     };
     let occurrence = (0..9).find_map(|step| newest_within(60_000 << (3 * step)))?;
+    // In these two cases the pair depends on the history. Golden scripts check the leader's choice.
+    if state.records.is_moved_after(*id, occurrence) || run.is_needing && own.definition.states("needs_all") {
+        return Some((*id, state.records.paired_occurrence(of, *id)?));
+    }
     Some((*id, occurrence))
 }
 

@@ -46,6 +46,7 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("keep_failed_for", &["2s", "6u"]),
     ("notify", &["http://h/", "none", "end=http://h/"]),
     ("heartbeat_url", &["http://h/"]),
+    ("needs_all", &["true"]),
     ("needs", &["#0,#3", "#0", "#1", "#0,#1", "#0,#1,#4", "#1,#2,#4"]),
 ];
 
@@ -185,7 +186,7 @@ pub(crate) fn generate(seed: u64) -> History {
         &["each_worker", "parallel", "stop_after"],
         &["keep_for"],
         &["group", "rate"],
-        &["needs"],
+        &["needs", "needs_all"],
         &["needs", "keep_for", "keep_finished"],
     ]);
     let policies = POLICY_VALUES.iter().filter(|(name, _)| {

@@ -47,7 +47,11 @@ pub(crate) fn release(
     let hopeless = states.iter().find(|state| state.status.is_none() || state.need.at.is_none());
     let mut failure = hopeless.map(|state| RunReason::NeedImpossible(state.summary()));
     if failure.is_none() && states.iter().all(NeedState::is_met) {
-        failure = copy_inputs(&mut run, states).err();
+        match needed.iter().find(|item| item.is_partial) {
+            // The occurrence has finished since the leader planned this command.
+            Some(&NeededOccurrence { task, at: Some(at), .. }) => ctx.wake_releaser(task, at),
+            _ => failure = copy_inputs(&mut run, states).err(),
+        }
     }
     match failure {
         Some(reason) => ctx.end_run(&mut status, &old, run, RunState::Failed, reason)?,
