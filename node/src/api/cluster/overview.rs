@@ -113,7 +113,12 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
 fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
     let role = api.role();
     let meta = state::read_counters_and_flags(view).or_stop();
-    let sessions = state::sessions(view).or_stop();
+    // The leader asks each node for its status all the time, so this must not read all sessions.
+    let only_makes_backups = |member: &sched_raft::Member| {
+        let id = tables::read_record(view, &tables::Key::Worker(&format!("{}.node", member.name))).or_stop();
+        id.and_then(|id| state::session(view, id).or_stop()).is_some_and(|session| !serves_users(&session.queues))
+    };
+    let hidden = api.replica.members().into_iter().filter(only_makes_backups).count() as u64;
     let state = if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
     let reply = StatusReply {
         state: state.into(),
@@ -127,7 +132,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         zone_data: api.zones.version().to_string(),
         cluster: api.cluster_id(),
         now_unix_ms: api.clock.now().as_millis(),
-        workers: sessions.iter().map(|(_, session)| u32::from(serves_users(&session.queues))).sum(),
+        workers: u32::try_from(meta.sessions.saturating_sub(hidden)).unwrap_or(u32::MAX),
         slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
         refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
         clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),
