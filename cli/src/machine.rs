@@ -9,7 +9,8 @@ use crate::error::CliError;
 use crate::view::time::now;
 use sched_core::Timestamp;
 use sched_import::{
-    Origin, TAKE_OVER_DROP_IN, has_active_line, has_marked_line, mark_line, take_over_marker, unmark_line,
+    Origin, TAKE_OVER_DROP_IN, drop_restored_lines, has_active_line, has_marked_line, mark_line, take_over_marker,
+    unmark_line,
 };
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
@@ -80,6 +81,15 @@ pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
     paths.is_empty() || paths.iter().any(is_below)
 }
 
+/// Whether a file belongs to a package. Dpkg knows a file in `/usr/lib` by only one of its two paths.
+pub(crate) fn is_of_package(path: &str) -> bool {
+    let queries =
+        [("dpkg-query", "-S", path), ("dpkg-query", "-S", path.trim_start_matches("/usr")), ("rpm", "-qf", path)];
+    queries.iter().any(|(program, flag, path)| {
+        std::process::Command::new(program).args([flag, path]).output().is_ok_and(|output| output.status.success())
+    })
+}
+
 /// Returns the value of `--require host=`. The default is this machine's short host name, which the packaged worker uses as its `host`
 /// label.
 pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
@@ -124,7 +134,7 @@ fn drop_in_folder(unit: &str) -> PathBuf {
 }
 
 /// Reads a crontab. A deleted file counts as empty.
-fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
+pub(crate) fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read.map_err(file_error(Path::new(path))),
@@ -133,13 +143,6 @@ fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
 
 fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
     sched_client::machine::systemctl(arguments).map_err(CliError::Failed)
-}
-
-/// Asks systemd for the `User` setting of a service. The value may be empty. Reading only the unit files would miss drop-ins from
-/// generators and from `systemctl set-property`.
-pub(crate) fn user_of_service(service: &str) -> Result<Option<String>, CliError> {
-    let shown = systemctl(&["show", "--property=User", "--", service])?;
-    Ok(shown.lines().find_map(|line| line.strip_prefix("User=")).map(str::to_owned))
 }
 
 /// The state of a systemd timer. Its timestamps have a resolution of one second.
@@ -218,14 +221,12 @@ pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliEr
 /// Switches off the crontab line or timer that a task came from. A job that is running continues.
 pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
     match origin {
-        Origin::CronLine { .. } if is_switched_off(origin, task)? => Ok(()),
-        Origin::CronLine { path, numbers, command, .. } => {
-            let mut crontab = read_crontab(path)?;
-            for number in numbers {
-                let marked = mark_line(&crontab, *number, command, &take_over_marker(task));
-                crontab = marked.ok_or_else(|| CliError::Failed(format!("{path}:{number}: has changed meanwhile")))?;
+        Origin::CronLine { path, number, command, .. } => {
+            match mark_line(&read_crontab(path)?, *number, command, &take_over_marker(task)) {
+                Some(marked) => replace_file(Path::new(path), marked, 0o600),
+                None if is_switched_off(origin, task)? => Ok(()),
+                None => Err(CliError::Failed(format!("{path}:{number}: has changed meanwhile"))),
             }
-            replace_file(Path::new(path), &crontab, 0o600)
         }
         Origin::Timer { unit, .. } => {
             write_drop_in(unit, DROP_IN_TEXT)?;
@@ -233,6 +234,14 @@ pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
             systemctl(&["stop", "--job-mode=ignore-dependencies", "--", unit]).map(drop)
         }
     }
+}
+
+/// Deletes the marked lines of a task that are also in the crontab as active lines.
+pub(crate) fn drop_restored(origin: &Origin, task: &str) -> Result<(), CliError> {
+    let Origin::CronLine { path, .. } = origin else { return Ok(()) };
+    let crontab = read_crontab(path)?;
+    let kept = drop_restored_lines(&crontab, &take_over_marker(task));
+    if kept == crontab { Ok(()) } else { replace_file(Path::new(path), kept, 0o600) }
 }
 
 /// Switches on the crontab line or timer that a task came from. A timer continues with the first occurrence after `handled_until`, even if

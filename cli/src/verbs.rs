@@ -110,6 +110,9 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
                 .build()
                 .map_err(CliError::usage_of("this process cannot do network I/O"))?;
             match verb {
+                verb @ Verb::Import(ImportArgs { verb: Some(ImportVerb::Undo), .. }) => runtime
+                    .block_on(connect_and_execute(global, verb))
+                    .or_else(|error| runtime.block_on(take_over::undo_without_cluster(error))),
                 Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
                 verb => match parent_trace() {
                     Some(trace) => runtime.block_on(with_trace(trace, connect_and_execute(global, verb))),

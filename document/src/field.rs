@@ -251,6 +251,10 @@ rows! {
         "Files that each process of CMD may have open [default: none]";
     ACTION_KEEP_PROCESSES "action.keep_processes" "" Flag of COMMAND => Flag(Command.keep_processes),
         "Keep processes running that CMD leaves behind, such as a service that it has restarted [default: they are killed]";
+    ACTION_LIKE_CRON "action.like_cron" "" Flag of COMMAND => Flag(Command.like_cron),
+        "Judge CMD as cron does: output is mailed and fails the run, unless MAILTO is empty; without output, any exit code is a success";
+    ACTION_REPLACES "action.replaces" "ORIGINAL" Text of COMMAND => Optional(Command.replaces),
+        "Set by a take-over: the timer or crontab line to which CMD gives way while it is active";
     ACTION_IMAGE "action.image" "IMAGE" Text => Text(Container.image),
         "Run a container of this image, through Docker or Podman on a worker that allows it: ghcr.io/acme/backup:1.4";
     ACTION_ENTRYPOINT "action.entrypoint" "WORD" Texts of IMAGE => Texts(Container.entrypoint),

@@ -5,21 +5,22 @@
 
 mod anacron;
 mod command;
+mod name;
+
+pub use name::{Original, OriginalLine};
 
 use crate::dialects::Dialect;
-use crate::expression::{Context, Expression, ScheduleForm};
+use crate::expression::{Context, Expression};
 use crate::origin::Origin;
 use crate::plan::{File, Job, JobDraft, check_names, short_hash};
 use crate::shell;
 use command::{Variables, convert_command, convert_random_delay, split_words};
 use sched_proto::action::Action;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// The longest command that Debian's cron accepts, in bytes.
 const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
-/// Maximum number of crontab lines that are merged into one task. The work grows with the square of this number.
-const SHARED_LINES_MAX: usize = 32;
 /// Limits of a user's crontab: the number of jobs, and the total size of their variables. Each job gets its own copy of all variables that
 /// are set above its line, and every copy counts towards the size.
 const USER_JOBS_MAX: usize = 1000;
@@ -121,6 +122,8 @@ struct Line<'a> {
     variables: Rc<Variables>,
     /// The comment directly above the line. It is empty if that comment is an ASCII diagram of the cron fields.
     description: String,
+    /// The last line of that comment.
+    comment: &'a str,
 }
 
 fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
@@ -130,10 +133,10 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
             // Crontab comments become task descriptions, which users with the viewer role can read. Viewers must not see variables or a
             // job's standard input, so skip commented-out lines that contain either.
             let text = text.trim();
-            let is_job = text.starts_with(|c: char| c == '@' || c.is_ascii_digit())
-                || line.starts_with(crate::origin::MARKER_START);
-            let has_input = is_job && text.contains('%');
-            if !has_input && parse_variable(text, dialect).is_none() {
+            let has_input = text.starts_with(|c: char| c == '@' || c.is_ascii_digit()) && text.contains('%');
+            if line.starts_with(crate::origin::MARKER_START) {
+                comment.clear();
+            } else if !has_input && parse_variable(text, dialect).is_none() {
                 comment.push(text);
             }
             continue;
@@ -152,6 +155,7 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
                     .contains(|c: char| c.is_whitespace() && !c.is_ascii()),
                 rest,
                 variables: variables.clone(),
+                comment: comment.last().copied().unwrap_or_default(),
                 description: if is_drawing { String::new() } else { comment.join(" ") },
             });
         }
@@ -229,13 +233,22 @@ impl<'a> Crontab<'a> {
         // someone edits its schedule.
         let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
         for line in &self.lines {
-            let (user, command) = self.split_user(line);
-            let words: Vec<&str> = std::iter::once(user).chain(command.split_whitespace()).collect();
-            by_identity.entry(words.join(" ")).or_default().push(line);
+            by_identity.entry(line.identity(self.owner)).or_default().push(line);
         }
-        let mut jobs = BTreeMap::new();
+        let name = |lines: &[&Line<'_>]| lines[0].name(self.owner, self.file.name());
+        let (mut jobs, mut uses) = (BTreeMap::new(), BTreeMap::new());
+        by_identity.values().for_each(|lines| *uses.entry(name(lines)).or_insert(0) += 1);
         for (identity, lines) in &by_identity {
-            jobs.extend(self.convert_lines(identity, lines));
+            let name = name(lines);
+            let name = if uses[&name] > 1 { format!("{name}-{}", short_hash(identity)) } else { name };
+            // Each line has a task of its own, because it can come back without the others after a take-over.
+            let mut tasks = 0;
+            for line in lines {
+                let job =
+                    self.convert_line(line, if tasks == 0 { name.clone() } else { format!("{name}-{}", tasks + 1) });
+                tasks += usize::from(job.task.is_some());
+                jobs.insert(line.number, job);
+            }
         }
         let ignored = self.ignore_reason().map(str::to_owned);
         // Debian's cron ignores the whole file if any line is invalid, so skip all jobs in that case.
@@ -254,75 +267,23 @@ impl<'a> Crontab<'a> {
         self.owner.map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
     }
 
-    /// Converts a group of lines that have the same user and command. The lines are merged into one task, so that adding another such line
-    /// does not change any task's name.
-    fn convert_lines(&self, identity: &str, lines: &[&Line<'a>]) -> Vec<(usize, Job)> {
-        let (command, _) = split_command_and_stdin(self.split_user(lines[0]).1, self.dialect);
-        // Start the task name with `USER~`. No user name contains a tilde, so a user cannot produce the name of another user's task.
-        let source = match (self.owner, self.file.name()) {
-            (Some(owner), file) if ["-", "", owner].contains(&file) => format!("{owner}~"),
-            (Some(owner), file) => format!("{owner}~{file}-"),
-            (None, "-" | "") => "crontab-".to_owned(),
-            (None, file) => format!("{file}-"),
-        };
-        let name = format!("{source}{}-{}", shell::name_from_command(&command), short_hash(identity));
-        let (mut jobs, mut repeats) = (Vec::new(), BTreeMap::new());
-        let mut tasks = BTreeMap::<_, Vec<&Line<'_>>>::new();
-        for line in lines {
-            let alone = self.convert_line(line, &name, &[line]);
-            if alone.task.is_none() {
-                jobs.push((line.number, alone));
-                continue;
-            }
-            // Also compare the exact commands. `identity` ignores differences in whitespace, but whitespace inside quotes changes the
-            // command.
-            let variant = (&line.variables, self.split_user(line).1.trim_end());
-            // Give each duplicate line a task of its own, because cron starts the command once per line.
-            let repeat = repeats.entry((variant, &line.schedule)).or_insert(0);
-            *repeat += 1;
-            tasks.entry((variant, *repeat)).or_default().push(line);
-        }
-        let variants: BTreeSet<_> = tasks.keys().map(|(variant, _)| *variant).collect();
-        for ((variant, repeat), mut twins) in tasks {
-            let mut name = name.clone();
-            if variants.len() > 1 {
-                name = format!("{name}-{}", short_hash(&format!("{variant:?}")));
-            }
-            if repeat > 1 {
-                name = format!("{name}-{repeat}");
-            }
-            twins.sort_by_key(|line| &line.schedule);
-            for chunk in twins.chunks(SHARED_LINES_MAX) {
-                for line in chunk {
-                    let mut job = self.convert_line(line, &name, chunk);
-                    if variants.len() > 1 {
-                        let what = "another line has the same command with other variables, so its name changes with its variables";
-                        job.differences.push(what.to_owned());
-                    }
-                    jobs.push((line.number, job));
-                }
-            }
-        }
-        jobs
-    }
-
-    /// Converts a line into a job. `twins` holds all lines that are merged into the same task, and the task gets all their schedules.
-    fn convert_line(&self, line: &Line<'a>, name: &str, twins: &[&Line<'_>]) -> Job {
-        let mut descriptions = twins.iter().map(|twin| &twin.description);
+    fn convert_line(&self, line: &Line<'a>, name: String) -> Job {
         let mut draft = JobDraft {
             source: format!("{}:{}", self.file.path, line.number),
-            name: name.to_owned(),
+            name,
             schedule: line.schedule.clone(),
-            description: descriptions.find(|text| !text.is_empty()).cloned().unwrap_or_default(),
+            description: line.description.clone(),
             differences: self.differences.clone(),
+            may_be_idle: !self.differences.is_empty(),
             ..JobDraft::default()
         };
         let (user, text) = self.split_user(line);
-        // Drop cronie's option `-n`. It means "send mail only after a failure", which a task does anyway.
-        let text = text.strip_prefix("-n ").filter(|_| self.dialect == Dialect::Cronie).unwrap_or(text);
+        // With cronie's option `-n`, only the exit code decides what is news, as for any other task.
+        let quiet = text.strip_prefix("-n ").filter(|_| self.dialect == Dialect::Cronie);
+        let text = quiet.unwrap_or(text);
         draft.origin = Some(Origin::CronLine {
             path: self.file.path.clone(),
-            numbers: twins.iter().map(|twin| twin.number).collect(),
+            number: line.number,
             user: user.to_owned(),
             command: text.trim().to_owned(),
         });
@@ -352,7 +313,7 @@ impl<'a> Crontab<'a> {
         // Choose policies that match cron's behaviour. Cron never catches up on missed runs. It lets runs overlap, except in BusyBox, which
         // skips a run while the previous run is active.
         let is_busybox = self.dialect == Dialect::Busybox;
-        draft.set_policy("overlap", if is_busybox { "skip" } else { "allow" });
+        draft.set_policy("overlap", if is_busybox || shell::skips_if_locked(&command) { "skip" } else { "allow" });
         draft.set_policy("missed", "skip");
         let of_cronie = |name: &str| {
             let value = line.variables.get(name);
@@ -365,21 +326,12 @@ impl<'a> Crontab<'a> {
             );
         }
         let zone = of_cronie("CRON_TZ").map(|zone| format!("CRON_TZ={zone} ")).unwrap_or_default();
-        let parts = twins.iter().map(|twin| self.dialect.read(&format!("{zone}{}", twin.schedule), self.context));
-        let expression = parts.collect::<Result<Vec<_>, _>>().and_then(|parts| {
-            let mut clocks = parts.iter().filter_map(|part| match &part.form {
-                ScheduleForm::Cron(_, clock) => Some(clock),
-                ScheduleForm::Other(_) => None,
-            });
-            if clocks.next().is_some_and(|first| clocks.any(|clock| clock != first)) {
-                draft.report_difference(
-                    "its lines treat a change of the clock differently there; here one rule holds for all",
-                );
-            }
-            Expression::new(parts, self.context)
-        });
+        let part = self.dialect.read(&format!("{zone}{}", line.schedule), self.context);
+        let expression = part.and_then(|part| Expression::new(vec![part], self.context));
         let mut action = convert_command(&command, user, self.environment(line, &mut draft), &mut draft);
         action.stdin = stdin.into();
+        action.like_cron = quiet.is_none();
+        draft.left_out.extend(quiet.map(|_| "the mail after a failure".to_owned()));
         draft.finish("crontab", expression, Action::Command(action), self.context)
     }
 
@@ -392,7 +344,7 @@ impl<'a> Crontab<'a> {
                 _ => name != "LOGNAME",
             };
             if !is_set {
-                draft.left_out.push(format!("variable {name}, which the cron there ignores"));
+                draft.report_difference(format!("the variable {name} is ignored, as it is there"));
             }
             is_set
         });

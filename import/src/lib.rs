@@ -8,7 +8,7 @@
 //! runs that differ.
 //!
 //! Each importer lists what it understands, and reports every other key, line and prefix. A task's name and definition depend only on its
-//! own job: not on its position, on other jobs, or on the time of the import.
+//! own job: not on its position or on the time of the import. Only if two lines of a crontab would have one name, each gets a hash.
 //!
 //! [`calendar`] reads iCalendar files, which define the times in which tasks do not run.
 #![forbid(unsafe_code)]
@@ -32,15 +32,16 @@ mod shell;
 mod systemd;
 
 pub use compare::{Comparison, JobComparison, LogComparer};
-pub use crontab::{CrontabPlace, import_crontabs};
+pub use crontab::{CrontabPlace, Original, OriginalLine, import_crontabs};
 pub use dialects::{Dialect, translate_expression};
 pub use dkron::import_dkron;
 pub use error::TranslationError;
 pub use expression::{Context, Expression};
 pub use kubernetes::{CronJobAction, import_kubernetes};
 pub use origin::{
-    Origin, TAKE_OVER_DROP_IN, has_active_line, has_marked_line, mark_line, take_over_marker, unmark_line,
+    Origin, TAKE_OVER_DROP_IN, drop_restored_lines, has_active_line, has_marked_line, mark_line, take_over_marker,
+    unmark_line,
 };
-pub use plan::{File, IMPORT_LABEL, Job};
+pub use plan::{File, IMPORT_LABEL, Job, TAKE_OVER_LABEL, is_from_machine};
 pub use quartz::import_quartz;
 pub use systemd::{Manager, import_systemd, is_unit_link, is_unit_subfolder, skip_taken_over_timers};

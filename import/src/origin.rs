@@ -4,6 +4,7 @@
 //! even after other edits to the crontab. The caller reads and writes the files.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// File name of the systemd drop-in that disables a timer after its job was taken over. The name sorts last, so that no other drop-in can
 /// reset the condition that this file sets.
@@ -13,12 +14,12 @@ pub const TAKE_OVER_DROP_IN: &str = "zz-sched-take-over.conf";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// One or more crontab lines that run the same command.
+    /// A line of a crontab.
     CronLine {
         /// The crontab.
         path: String,
-        /// Line numbers, counted from 1, of all lines that were merged into the task.
-        numbers: Vec<usize>,
+        /// The number of the line, counted from 1.
+        number: usize,
         /// The user that runs the command.
         user: String,
         /// The command exactly as in the crontab, including any `%` and the standard input after it.
@@ -34,8 +35,6 @@ pub enum Origin {
         service: String,
         /// The service's description. Some versions of systemd log the description instead of the service's name.
         description: String,
-        /// The service's `User` setting, which may be empty. It is `None` if the service uses `DynamicUser`.
-        user: Option<String>,
         /// The timer's `AccuracySec` setting, in milliseconds.
         accuracy_ms: u64,
     },
@@ -52,6 +51,10 @@ pub(crate) const MARKER_START: &str = "# taken over by sched as ";
 /// Splits a crontab into lines, keeping the line endings. It works on bytes, because comments may have any encoding.
 fn split_lines(crontab: &[u8]) -> impl Iterator<Item = &[u8]> {
     crontab.split_inclusive(|byte| *byte == b'\n')
+}
+
+fn split_words(line: &[u8]) -> Vec<&[u8]> {
+    line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect()
 }
 
 fn is_active_line(line: &[u8], command: &str) -> bool {
@@ -79,10 +82,21 @@ pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> 
 }
 
 /// Returns the crontab with `marker` removed from every line that starts with it. This works even if the line has moved since it was
-/// marked.
+/// marked. A line that was added and taken over several times is restored once.
 pub fn unmark_line(crontab: &[u8], marker: &str) -> Vec<u8> {
-    let lines = split_lines(crontab).map(|line| line.strip_prefix(marker.as_bytes()).unwrap_or(line));
-    lines.flatten().copied().collect()
+    let mut seen = BTreeSet::new();
+    let lines =
+        split_lines(crontab).filter(|line| !line.starts_with(marker.as_bytes()) || seen.insert(split_words(line)));
+    lines.flat_map(|line| line.strip_prefix(marker.as_bytes()).unwrap_or(line)).copied().collect()
+}
+
+/// Returns the crontab without the marked lines that someone has added again, so that an undo does not double them.
+pub fn drop_restored_lines(crontab: &[u8], marker: &str) -> Vec<u8> {
+    let all: BTreeSet<_> = split_lines(crontab).map(split_words).collect();
+    let is_kept = |line: &&[u8]| {
+        line.strip_prefix(marker.as_bytes()).is_none_or(|original| !all.contains(&split_words(original)))
+    };
+    split_lines(crontab).filter(is_kept).flatten().copied().collect()
 }
 
 #[cfg(test)]
@@ -105,5 +119,11 @@ mod tests {
         for number in 0..4 {
             assert_eq!(mark_line(b"# @daily backup\n@daily other\n", number, "backup", "#"), None);
         }
+    }
+
+    #[test]
+    fn line_that_came_back_with_other_blanks_is_restored_once() {
+        assert_eq!(drop_restored_lines(b"#m @daily a\n@daily\ta\n", "#m "), b"@daily\ta\n");
+        assert_eq!(unmark_line(b"#m @daily a\n#m @daily\ta\n", "#m "), b"@daily a\n");
     }
 }

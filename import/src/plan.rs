@@ -19,6 +19,16 @@ use std::collections::BTreeMap;
 
 /// Name of the label that marks imported tasks. The label's value is the system from which the task was imported.
 pub const IMPORT_LABEL: &str = "imported";
+/// Label of the tasks that a take-over creates, with the host name as its value. They get it instead of [`IMPORT_LABEL`], so that `--prune`
+/// does not dequeue them.
+pub const TAKE_OVER_LABEL: &str = "taken-over";
+
+/// Whether a task was a job of cron or systemd.
+pub fn is_from_machine(task: &TaskSpec) -> bool {
+    let system = task.labels.get(IMPORT_LABEL).map(String::as_str);
+    task.labels.contains_key(TAKE_OVER_LABEL) || matches!(system, Some("crontab" | "systemd"))
+}
+
 /// Number of upcoming run times that an import plan shows for each job.
 const PREVIEW_RUNS: usize = 3;
 /// The largest allowed value of the policy `grace`. It is used for jobs that catch up on a missed run, however old that run is.
@@ -92,6 +102,8 @@ pub struct Job {
     pub differences: Vec<String>,
     /// Settings that could not be imported. If `task` is `None`, this holds the reason why the job was skipped.
     pub left_out: Vec<String>,
+    /// Whether the job may not run at all in its own system, so that its task could start what nobody expects. `differences` says why.
+    pub may_be_idle: bool,
     /// The task, if there is one.
     pub task: Option<TaskSpec>,
 }
@@ -108,6 +120,7 @@ pub(crate) struct JobDraft {
     pub(crate) schedule: String,
     /// Whether the job's run times in the original scheduler depend on information that is not in the imported files.
     pub(crate) has_unknown_times: bool,
+    pub(crate) may_be_idle: bool,
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
     pub(crate) bounds: Bounds,
@@ -212,12 +225,11 @@ impl JobDraft {
         if let Action::Command(command) = &action {
             let user = command.user.as_deref().unwrap_or("the worker's user");
             let text = match &command.argv[..] {
+                [.., service, _] if system == "systemd" => format!("systemctl start --wait {service}"),
                 [program, flag, script] if flag == "-c" && shell::is_shell(program) => script.clone(),
                 words => words.iter().map(|word| shell::quote(word)).collect::<Vec<_>>().join(" "),
             };
             action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
-            let words = command.argv.iter().chain(command.env.values());
-            self.differences.extend(shell::wrapper_differences(words));
         }
         let action = match action.check_and_encode() {
             Ok(action) => action,
@@ -271,6 +283,7 @@ impl JobDraft {
         Job {
             namespace: task.namespace.clone(),
             is_invalid: false,
+            may_be_idle: self.may_be_idle,
             source: self.source,
             origin: self.origin,
             name: task.name.clone().unwrap_or(self.name),

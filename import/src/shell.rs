@@ -1,35 +1,11 @@
-//! Inspects shell commands, to name their tasks and to warn of misleading exit codes.
+//! Inspects shell commands, to name their tasks and to find their locks.
 //!
-//! Cron ignores exit codes, but in this scheduler the exit code decides whether a run fails. An approximate parser is good enough, because
-//! its result never changes the command that runs.
-
-use std::collections::BTreeSet;
+//! An approximate parser is good enough, because its result never changes the command that runs.
 
 /// Maximum number of words from a command that go into the task's name. Three is enough for `php artisan queue:restart`.
 const NAME_WORDS_MAX: usize = 3;
 /// Maximum length of each word in the name of a task.
 const NAME_WORD_CHARS_MAX: usize = 24;
-
-/// Programs that test a condition. If the condition is false, they exit with an error code and print nothing.
-const PROBES: [&str; 4] = ["grep", "mountpoint", "pgrep", "pidof"];
-
-/// Programs that are common inside `$(…)` and are assumed never to fail.
-const INFALLIBLE_PROGRAMS: [&str; 2] = ["date", "hostname"];
-
-/// Wrapper programs that start a job and report its failure in their own way. Each entry pairs program names with a warning that explains
-/// how these programs affect a run.
-const WRAPPERS: [(&[&str], &str); 4] = [
-    (&["run-one"], "ends with 1 while its job still runs, and here that run fails; use overlap: skip instead"),
-    (
-        &["cronic"],
-        "ends with 0 when its job fails, so no run fails here; remove it. Text on standard error is no failure here",
-    ),
-    (
-        &["cronwrap", "cronwrapper", "cron-wrapper", "croncape", "cronutils", "shush", "runitor", "cronitor"],
-        "reports failures in its own way; here only its exit code counts, so check that it passes on that of its job",
-    ),
-    (&["chronic"], "hides the output of successful runs, which a task would keep; it passes on the exit code"),
-];
 
 /// Quotes a string so that a shell reads it literally.
 pub(crate) fn quote(text: &str) -> String {
@@ -50,27 +26,11 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-/// Returns a warning for each program from `WRAPPERS` that appears anywhere in these strings.
-pub(crate) fn wrapper_differences<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
-    let words = texts.flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)));
-    let differences = words.filter_map(|word| {
-        // Strip a leading dash, because splitting `${WRAPPER:-cronic}` leaves the word `-cronic`.
-        let program = base_name(word.strip_prefix('-').unwrap_or(word));
-        let (_, what) = WRAPPERS.iter().find(|(names, _)| names.contains(&program))?;
-        Some(format!("{program} {what}"))
-    });
-    differences.collect()
-}
-
 /// One simple command in a shell line, delimited by operators such as `&&`, `|` or `;`.
 #[derive(Default)]
 struct Step {
     /// The program and its arguments, without leading shell keywords and variable assignments.
     words: Vec<String>,
-    /// The operator that follows the command, such as `&&`.
-    operator: String,
-    /// Whether the command is negated with `!`.
-    is_negated: bool,
 }
 
 impl Step {
@@ -83,44 +43,6 @@ impl Step {
         self.runs(&["test", "[", "[[", "command", "which", "type"])
     }
 
-    /// Whether the step calls `flock` with options that make it fail silently if another process holds the lock.
-    fn fails_if_locked(&self) -> bool {
-        let from_flock = self.words.iter().skip_while(|word| base_name(word) != "flock");
-        // Count numbers as options too, because they are option values, as in `-w 5`.
-        let is_option = |word: &&String| word.starts_with(|c: char| c == '-' || c.is_ascii_digit());
-        let options: Vec<&String> = from_flock.skip(1).take_while(is_option).collect();
-        let has = |letter: char, long: &str| {
-            options.iter().any(|option| match option.strip_prefix("--") {
-                Some(name) => name.starts_with(long),
-                None => option.contains(letter),
-            })
-        };
-        let gives_up = has('n', "nonblock") || has('n', "nb") || has('w', "wait") || has('w', "timeout");
-        gives_up && !has('E', "conflict-exit-code")
-    }
-
-    /// Returns the program, such as `setsid`, with which the step moves its job to the background.
-    fn detaching_program(&self) -> Option<&'static str> {
-        let programs = [("setsid", 'f'), ("screen", 'd'), ("tmux", 'd')];
-        let found = programs.into_iter().find(|(program, letter)| {
-            let from_program = self.words.iter().skip_while(|word| base_name(word) != *program);
-            // For `setsid`, stop at the first word that is not an option. Later options belong to the command that `setsid` starts.
-            let mut options = from_program.skip(1).take_while(|word| *program != "setsid" || word.starts_with('-'));
-            options.any(|word| {
-                word == "--fork" || (word.starts_with('-') && !word.starts_with("--") && word.contains(*letter))
-            })
-        });
-        found.map(|(program, _)| program)
-    }
-
-    /// Returns the script that this step passes to another shell, as in `bash -lc SCRIPT`.
-    fn inner_script(&self) -> Option<&str> {
-        let starts_shell = |word: &String| is_shell(word) || matches!(base_name(word), "su" | "runuser" | "flock");
-        let is_flag = |word: &String| word.starts_with('-') && !word.starts_with("--") && word.ends_with('c');
-        let from_shell = self.words.iter().skip_while(|word| !starts_shell(word));
-        from_shell.skip_while(|word| !is_flag(word)).nth(1).map(String::as_str)
-    }
-
     /// Whether this step does the job's real work, as opposed to a test or a preparation such as `cd`.
     fn is_work(&self) -> bool {
         let prepares = ["cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask"];
@@ -131,8 +53,7 @@ impl Step {
     }
 }
 
-/// Splits a shell line into steps at its operators. The parsing is approximate, because the result is used only for task names and
-/// warnings.
+/// Splits a shell line into steps at its operators.
 fn split_steps(line: &str) -> Vec<Step> {
     let keywords = ["if", "then", "elif", "else", "while", "do", "!", "{", "}"];
     let (mut steps, mut step, mut word, mut quote) = (Vec::new(), Step::default(), String::new(), None);
@@ -158,11 +79,9 @@ fn split_steps(line: &str) -> Vec<Step> {
             '#' if word.is_empty() => break,
             c if c.is_whitespace() || "&|;()".contains(c) => {
                 let word = std::mem::take(&mut word);
-                step.is_negated |= step.words.is_empty() && word == "!";
                 let is_before = step.words.is_empty() && (word.contains('=') || keywords.contains(&word.as_str()));
                 step.words.extend((!word.is_empty() && !is_before).then_some(word));
                 if "&|;".contains(c) {
-                    step.operator.extend([c].into_iter().chain(chars.next_if_eq(&c)));
                     steps.push(std::mem::take(&mut step));
                 }
             }
@@ -173,75 +92,13 @@ fn split_steps(line: &str) -> Vec<Step> {
     steps
 }
 
-/// Returns warnings about cases in which a command line's exit code does not reflect whether the job succeeded. Cron jobs can have this
-/// flaw unnoticed, because cron ignores exit codes and mails the output instead.
-pub(crate) fn exit_code_differences(line: &str) -> Vec<String> {
-    let steps = split_steps(line);
-    let scripts = steps.iter().filter_map(Step::inner_script);
-    let mut found = Vec::new();
-    for script in std::iter::once(line).chain(scripts) {
-        for difference in script_differences(script) {
-            if !found.contains(&difference) {
-                found.push(difference);
-            }
-        }
-    }
-    found
-}
-
-/// Returns the warnings about misleading exit codes for one script. It does not look into nested scripts, such as the argument of `sh -c`.
-fn script_differences(line: &str) -> Vec<String> {
-    let steps = split_steps(line);
-    let first_work = steps.iter().position(Step::is_work).unwrap_or(steps.len());
-    let last_work = steps.iter().rposition(Step::is_work).unwrap_or(0);
-    let hides = |(index, step): &(usize, &Step)| match step.operator.as_str() {
-        "&&" | "" => false,
-        ";" => *index < last_work || steps[index + 1].words == ["exit", "0"],
-        _ => true,
-    };
-    let mut found = Vec::new();
-    if let Some((_, step)) = steps.iter().enumerate().skip(first_work).find(hides) {
-        found.push(format!(
-            "a failure before `{}` does not reach the exit code, so the run succeeds; cron mails its errors",
-            step.operator
-        ));
-    }
-    if steps.iter().any(|step| step.words.first().is_some_and(|word| word == "done")) {
-        found.push("only the last round of its loop reaches the exit code; cron mails the errors of all".to_owned());
-    }
-    if has_fallible_substitution(line) {
-        found.push("a failure in `$(…)` or backquotes may not reach the exit code; cron mails its errors".to_owned());
-    }
-    let is_guard = |step: &Step| step.is_test() && step.operator == "&&";
-    let has_alternative = steps.iter().any(|step| step.operator == "||");
-    let has_probe = steps.get(first_work).is_some_and(|step| step.runs(&PROBES) && step.operator == "&&");
-    if (has_probe || steps[..first_work].iter().any(is_guard)) && !has_alternative && !line.starts_with("if ") {
-        found.push("if its test is false, the exit code is 1: cron ignores that, and here the run fails".to_owned());
-    }
-    if steps.iter().any(Step::fails_if_locked) && !has_alternative {
-        let what = "if its lock is held, flock ends with 1: cron ignores that, and here the run fails; use overlap: skip, or add -E 0";
-        found.push(what.to_owned());
-    }
-    if let Some(program) = steps.iter().find_map(Step::detaching_program) {
-        found.push(format!(
-            "{program} leaves its job in the background, so the run may end at once, without the job's exit code"
-        ));
-    }
-    if steps.iter().any(|step| step.is_negated && step.is_work() && !step.runs(&PROBES) && step.operator != ";") {
-        found.push("`!` inverts the exit code: cron ignores that, and here a success counts as a failure".to_owned());
-    }
-    found
-}
-
-/// Whether a line has a command substitution (`$(…)` or backquotes) whose command can fail.
-fn has_fallible_substitution(line: &str) -> bool {
-    // Skip `$((`, because it starts an arithmetic expression and not a command.
-    let in_parentheses = line.split("$(").skip(1).filter(|rest| !rest.starts_with('('));
-    let mut commands = in_parentheses.chain(line.split('`').skip(1).step_by(2));
-    commands.any(|command| {
-        let program = command.trim_start().split([' ', ')']).next().unwrap_or_default();
-        !INFALLIBLE_PROGRAMS.contains(&base_name(program))
-    })
+/// Whether all the work of a line is done under `flock -n` or `run-one`, so that it does nothing while an earlier start still runs.
+pub(crate) fn skips_if_locked(line: &str) -> bool {
+    let work: Vec<Step> = split_steps(line).into_iter().filter(Step::is_work).collect();
+    let [step] = &work[..] else { return false };
+    let is_flag = |word: &String| matches!(word.as_str(), "-n" | "-xn" | "-nx" | "--nb" | "--nonblock");
+    let has_fixed_lock = step.words.get(2).is_some_and(|lock| lock.starts_with('/') && !lock.contains('$'));
+    step.runs(&["run-one"]) || step.runs(&["flock"]) && step.words.get(1).is_some_and(is_flag) && has_fixed_lock
 }
 
 /// Builds a task name from a command's program and first arguments. It ignores preparations such as `cd`, wrappers such as `nice`, options,
@@ -251,7 +108,7 @@ pub(crate) fn name_from_command(command: &str) -> String {
     let words = step.words.iter().flat_map(|word| word.split_whitespace());
     let words = words.take_while(|word| !word.contains(['<', '>']));
     let mut names = words
-        .filter(|word| !word.starts_with('-') && !word.contains(['=', '$', '@']))
+        .filter(|word| !word.starts_with('-') && !word.contains(['=', '$', '@']) && *word != "/dev/null")
         .filter(|word| word.contains('/') || word.starts_with(char::is_alphabetic))
         .filter_map(|word| word.trim_end_matches('/').rsplit('/').next())
         .filter(|name| name.starts_with(char::is_alphanumeric));
@@ -295,42 +152,16 @@ mod tests {
     }
 
     #[test]
-    fn operators_that_hide_or_invent_a_failure_are_reported() {
-        for (command, expected) in [
-            ("cd /srv; dump 'a|b' $(date -u; date) >log 2>&1 && send # a | b", ""),
-            ("dump `/bin/date +%F` $(hostname) $((1 + 2))", ""),
-            ("echo \"$(dump | gzip)\"", "backquotes"),
-            ("echo `date` `flock -n /run/a a`", "backquotes"),
-            ("for i in a b; do dump $i; done", "its loop"),
-            ("while read i; do dump $i; done <list", "its loop"),
-            ("if [ -x a ] && [ -x b ]; then a; fi", ""),
-            ("test -x a || b", ""),
-            ("dump | gzip", "`|`"),
-            ("dump || true", "`||`"),
-            ("dump; send", "`;`"),
-            ("dump; exit 0", "`;`"),
-            ("dump; exit $?", ""),
-            ("test -e a || { echo no; exit 1; }", ""),
-            ("(dump) &", "`&`"),
-            ("[ -x a ] && a", "its test"),
-            ("mountpoint -q /mnt && a", "its test"),
-            ("nice /bin/bash -lc 'dump | gzip'", "`|`"),
-            ("su - ann -c 'dump; send'", "`;`"),
-            ("sh -c 'dump && send'", ""),
-            ("grep -c 'a|b' c", ""),
-            ("/usr/bin/flock -xn /run/a a", "its lock"),
-            ("flock --wait 5 /run/a a", "its lock"),
-            ("flock -w 5 -E 0 /run/a a", ""),
-            ("flock /run/a a -n", ""),
-            ("setsid -f a", "background"),
-            ("setsid a -f", ""),
-            ("/usr/bin/screen -dmS a b", "background"),
-            ("tmux new -d a", "background"),
-            ("! a", "inverts"),
-            ("find a ! -name b", ""),
+    fn line_skips_only_if_all_its_work_is_under_one_exclusive_lock() {
+        for (line, expected) in [
+            ("cd /srv && /usr/bin/flock -n /run/a.lock job >>log 2>&1", true),
+            ("run-one job", true),
+            ("flock /run/a.lock job -n", false),
+            ("flock -n -s /run/a.lock job", false),
+            ("flock -n /run/$(date +%H).lock job", false),
+            ("flock -n /run/a.lock job || echo still running", false),
         ] {
-            let found = exit_code_differences(command).concat();
-            assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{command}: {found}");
+            assert_eq!(skips_if_locked(line), expected, "{line}");
         }
     }
 }

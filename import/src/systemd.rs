@@ -1,8 +1,7 @@
 //! Imports systemd timers and the services that they start.
 //!
-//! [`Unit`] tracks which lines of a unit file this code has read. Every line that was never read is reported as not imported.
+//! [`Unit`] tracks which lines of a unit file this code has read. Every other line of a timer is reported as not imported.
 
-mod command;
 mod service;
 mod unit;
 
@@ -11,14 +10,13 @@ use crate::error::TranslationError;
 use crate::expression::{Context, Expression, non_cron_translation};
 use crate::origin::{Origin, TAKE_OVER_DROP_IN};
 use crate::plan::{File, Job, JobDraft, check_names};
-use command::Specifiers;
 use sched_core::schedule::Schedule;
 use sched_proto::action::Action;
+use service::{expand_specifiers, start_service};
 pub use unit::{Manager, is_unit_link, is_unit_subfolder};
 use unit::{Unit, Units, parse_time_span};
 
-/// systemd's default for `AccuracySec`. The import warns if a timer sets a larger value, because systemd may then start the job much later
-/// than the imported task would start.
+/// systemd's default for `AccuracySec`.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
 /// Settings that define when a timer fires. Assigning an empty value to any of them clears all earlier triggers.
 const TRIGGERS: [&str; 6] =
@@ -74,39 +72,34 @@ fn convert_timer(
     if !units.is_enabled(name) {
         return Err("is not enabled there".to_owned());
     }
-    let manager = units.manager;
     let expression = translate_triggers(&triggers, &calendars, draft, context)?;
     convert_timer_policies(&timer, !calendars.is_empty(), draft);
     let service = match timer.last_value("Timer", "Unit") {
-        Some(service) => Specifiers::new(name, manager).expand(service)?,
+        Some(service) => expand_specifiers(service, name),
         None => format!("{}.service", name.trim_end_matches(".timer")),
     };
-    if !service.ends_with(".service") {
-        return Err(format!("starts {service}, which is not a service"));
+    if !service.ends_with(".service") || service.contains('%') {
+        return Err(format!("starts {service}, which is not the plain name of a service"));
     }
     let unit = units.load(&service).map_err(|why| format!("starts {service}, which {why}"))?;
-    for (name, unit) in [(service.as_str(), &unit), (name, &timer)] {
-        if let Some(text) = unit.last_value("Unit", "Description") {
-            let expanded = Specifiers::new(name, manager).expand(text).ok();
-            draft.description = expanded.filter(|text| command::is_literal(text)).unwrap_or_else(|| text.to_owned());
-        }
-    }
-    let specifiers = Specifiers::new(&service, manager);
-    let description = unit.last_value("Unit", "Description").unwrap_or_default();
+    let describe = |name, unit: &Unit| unit.last_value("Unit", "Description").map(|text| expand_specifiers(text, name));
+    let description = describe(service.as_str(), &unit).unwrap_or_default();
+    draft.description = describe(name, &timer).unwrap_or_else(|| description.clone());
     let accuracy = timer.peek("Timer", "AccuracySec").and_then(parse_time_span);
-    let user = specifiers.expand(unit.peek("Service", "User").unwrap_or_default());
-    let is_dynamic = unit.accept_off("Service", "DynamicUser");
     draft.origin = Some(Origin::Timer {
-        user: user.ok().filter(|_| !is_dynamic),
         path: draft.source.clone(),
         unit: name.to_owned(),
         service: service.clone(),
-        description: specifiers.expand(description).unwrap_or_default(),
+        description,
         accuracy_ms: accuracy.unwrap_or(ACCURACY_DEFAULT_MS),
     });
-    let action = service::convert_service(&unit, specifiers, draft)?;
+    // Many timers require their own service. That only starts it once more at each boot, which goes on after a take-over.
+    timer.parse("Unit", "Requires", |required| (required == service).then_some(()));
+    let action = start_service(&service, &unit, units.manager)?;
+    if units.manager != Manager::System {
+        draft.report_difference("fails while its user is logged out, unless that user lingers");
+    }
     draft.left_out.extend(timer.unread_lines("Timer"));
-    draft.left_out.extend(unit.unread_lines("Service"));
     Ok((expression, Action::Command(action)))
 }
 
@@ -120,12 +113,12 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft
         true if has_calendar => draft.catch_up(),
         true => {
             draft.set_policy("missed", "skip");
-            draft.left_out.push("Persistent=true, which systemd ignores without OnCalendar".to_owned());
+            draft.report_difference("Persistent=true is ignored without OnCalendar, as it is there");
         }
         false => draft.set_policy("missed", "skip"),
     }
     draft.jitter_ms = timer.parse("Timer", "RandomizedDelaySec", parse_time_span).unwrap_or(0);
-    timer.parse("Timer", "AccuracySec", |text| parse_time_span(text).filter(|ms| *ms <= ACCURACY_DEFAULT_MS));
+    timer.parse("Timer", "AccuracySec", parse_time_span);
     timer.flag("Timer", "RemainAfterElapse");
     for name in ["OnClockChange", "OnTimezoneChange", "WakeSystem", "FixedRandomDelay"] {
         timer.accept_off("Timer", name);
@@ -146,6 +139,7 @@ fn translate_triggers(
     let parts = if let Some((name, text)) = interval {
         draft.schedule = format!("{name}={text}");
         if triggers.iter().all(|(name, _)| name.starts_with("OnUnit")) {
+            draft.may_be_idle = true;
             draft.report_difference(
                 "may not run there: its timer waits until something else has started its service; here it starts by itself",
             );

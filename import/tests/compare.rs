@@ -63,10 +63,10 @@ Dec  1 05:00:00 web1 sshd[7]: the log ends before the start at 05:00
 }
 
 #[test]
-fn lines_that_share_a_task_start_it_once_when_their_times_coincide() {
+fn lines_with_one_command_both_start_when_their_times_coincide() {
     let jobs = cron_jobs("0 * * * * ann sync\n0 1 * * * ann sync\n");
     let log = ["02", "00", "01", "01"].map(|hour| format!("Dec  1 {hour}:00:01 web1 CRON[1]: (ann) CMD (sync)\n"));
-    assert_eq!(counts(&compare(&jobs, &log.concat()).expect("a log")), (3, 0, 1));
+    assert_eq!(counts(&compare(&jobs, &log.concat()).expect("a log")), (4, 0, 0));
 }
 
 #[test]

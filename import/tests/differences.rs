@@ -50,24 +50,16 @@ fn command(job: &Job) -> CommandAction {
 }
 
 #[test]
-fn unknown_parts_of_units_are_reported() {
+fn unknown_parts_of_timers_are_reported() {
     let timer = "K1=a\n[Unit]\nK2=a\n[Timer]\nOnCalendar=daily\nK3=\nPersistent=K4\nOnBootSec=5\nK5\n[Install]\nK6=a\n[K7]\nUser=a\n";
-    let service = "[Unit]\nOnFailure=K8\n[Service]\nType=K9\nExecStart=@/bin/a L1\nSuccessExitStatus=L2\nStandardOutput=append:/L3\n\
-                   RuntimeMaxSec=L4\nEnvironment=L5\n[Timer]\nOnCalendar=L6\n";
     let files = [
         ("u/a-b.timer", timer),
-        ("u/a-b.service", service),
-        ("u/service.d/1.conf", "[Service]\nL7=a\n"),
-        ("u/a-.timer.d/1.conf", "[Timer]\nL8=a\n"),
-        ("u/a-b.service.wants/L9.mount", ""),
+        ("u/a-b.service", SERVICE),
+        ("u/a-.timer.d/1.conf", "[Timer]\nK8=a\n"),
+        ("u/a-b.timer.wants/K9.mount", ""),
         ("u/timers.target.wants/a-b.timer", ""),
     ];
-    assert_reported(&files, "K1 K2 K3 K4 OnBootSec K5 K6 K7 K8 K9 L1 L2 L3 L4 L5 L6 L7 L8 L9");
-    for (line, word) in
-        [("|a", "\"|a\""), ("^/bin/a", "^/bin/a"), ("+!a", "+!a"), ("a %Z", "%Z"), ("cronic a", "cronic")]
-    {
-        assert_reported(&[("a.timer", TIMER), ("a.service", &format!("[Service]\nExecStart={line}"))], word);
-    }
+    assert_reported(&files, "K1 K2 K3 K4 OnBootSec K5 K6 K7 K8 K9");
     let plain = import(&[("a.timer", TIMER), ("a.service", SERVICE)]);
     assert_eq!((&plain[0].differences, &plain[0].left_out), (&Vec::new(), &Vec::new()));
 }
@@ -77,6 +69,7 @@ fn timers_that_do_not_run_have_a_reason_and_no_task() {
     for (more, word) in [
         (("etc/a.timer", ""), "masked"),
         (("etc/a.service", ""), "masked"),
+        (("etc/a.service", "[Service]\nRemainAfterExit=yes"), "RemainAfterExit"),
         (("etc/timers.target.wants/b.timer", ""), "enabled among"),
     ] {
         let files = [("lib/a.timer", TIMER), ("lib/a.service", SERVICE), more];
@@ -87,15 +80,12 @@ fn timers_that_do_not_run_have_a_reason_and_no_task() {
 }
 
 #[test]
-fn name_of_a_dynamic_user_is_reported() {
-    let service = format!("{SERVICE}DynamicUser=yes\nUser=ann\n");
-    assert_reported(&[("a.timer", TIMER), ("a.service", &service)], "User=ann");
-}
-
-#[test]
-fn plan_shows_a_program_that_is_not_a_shell() {
-    let jobs = import(&[("a.timer", TIMER), ("a.service", "[Service]\nExecStart=/bin/wc -c /a\n")]);
-    assert_eq!(jobs[0].action_words, "as root: /bin/wc -c /a");
+fn service_is_started_through_systemd_and_loses_no_setting() {
+    let jobs = import(&[("a.timer", TIMER), ("a.service", &format!("{SERVICE}EnvironmentFile=/a\nProtectHome=yes\n"))]);
+    assert_eq!(
+        (jobs[0].action_words.as_str(), jobs[0].left_out.len()),
+        ("as root: systemctl start --wait a.service", 0)
+    );
 }
 
 #[test]
@@ -111,7 +101,6 @@ fn units_of_users_do_not_run_as_root() {
         ("etc/systemd/system", "ExecStartPre=%h/a", Some(Some("root"))),
         ("copy/home/ann/.config/systemd/user", "", Some(Some("ann"))),
         ("usr/lib/systemd/user", "", None),
-        ("units", "DynamicUser=yes", Some(None)),
     ] {
         let (timer, service) = (format!("{folder}/a.timer"), format!("{folder}/a.service"));
         let jobs = import(&[(&timer, TIMER), (&service, &format!("{SERVICE}{more}"))]);
@@ -121,30 +110,18 @@ fn units_of_users_do_not_run_as_root() {
 }
 
 #[test]
-fn root_runs_no_program_that_systemd_would_not() {
-    let own_path = "[Service]\nUser=ann\nEnvironment=PATH=/srv/bin\nExecStart=/bin/a %H\nExecStartPre=+";
-    let files = |service| [("a.timer", TIMER), ("a.service", service)];
-    let (searched, absolute) = (format!("{own_path}b"), format!("{own_path}/bin/b"));
-    assert_reported(&files(&searched), "root absolute");
-    assert!(command(&import(&files(&absolute))[0]).argv[2].contains("command -p uname"));
-    let of_alias = [("b.service", SERVICE), ("b.service.d/1.conf", "[Service]\nUser=ann")];
-    assert!(import(&[files(SERVICE), of_alias].concat())[0].task.is_none());
-}
-
-#[test]
 fn user_cannot_give_a_job_the_name_of_another() {
     let of_root = import(&[("cron.d/ann-b", "@daily root /bin/true nightly\n")]);
-    // The comment gives the line the same hash.
-    let of_ann = import(&[("crontabs/ann", "@daily b true nightly; id #38549sx\n")]);
-    assert_eq!(of_root[0].name, "ann-b-true-nightly-480251");
-    assert_eq!(of_ann[0].name, "ann~b-true-nightly-480251");
+    let of_ann = import(&[("crontabs/ann", "@daily b true nightly; id\n")]);
+    assert_eq!(of_root[0].name, "ann-b-true-nightly");
+    assert_eq!(of_ann[0].name, "ann~b-true-nightly");
 }
 
 #[test]
 fn variable_or_input_in_a_comment_is_not_part_of_the_description() {
     let jobs = import(&[(
         "crontabs/ann",
-        "# Backup\n# PGPASSWORD=old\n#@daily mysql%old\n# taken over by sched as a.b: @daily b%old\n@daily pg_dump\n",
+        "# taken over by sched as a.b: @daily b%old\n# Backup\n# PGPASSWORD=old\n#@daily mysql%old\n@daily pg_dump\n",
     )]);
     assert_eq!(jobs[0].task.as_ref().expect("a task").description, "Backup");
 }
@@ -200,17 +177,11 @@ fn user_of_a_unit_comes_from_the_outermost_home() {
 #[test]
 fn cron_jobs_that_behave_differently_are_reported() {
     for (text, words) in [
-        ("@daily root test ! -d /run/systemd/system && a", "systemd fails"),
+        ("@daily root test ! -d /run/systemd/system && a", "systemd"),
         ("@daily root test -x /usr/sbin/anacron || run-parts /etc/cron.daily", "anacrontab timers"),
-        ("@daily root nice /usr/bin/cronic a", "cronic"),
-        ("@daily root for i in a; do if b; then c=$(cronic $i); fi; done", "cronic"),
-        ("@daily root echo `\\cronic a`", "cronic"),
-        ("@daily root ${WRAPPER:-cronic} a", "cronic"),
-        ("@daily root cronic>log a", "cronic"),
-        ("SHELL=/usr/bin/cronic\nMAILFROM=a\n@daily root a", "cronic MAILFROM"),
+        ("MAILSUBJECT=a\n@daily root a", "MAILSUBJECT"),
         ("@daily /usr/bin/a b", "--user"),
         ("@daily root -q a", "-q"),
-        ("@daily root run-one a", "run-one"),
         ("@daily root a caf\u{fffd}", "UTF-8"),
         ("0\u{a0}1 * * * root a", "ASCII"),
         ("something else", "neither"),
@@ -295,22 +266,6 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
         let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context).expect("a known place").remove(0);
         assert_eq!(job.task.is_none(), refusal.is_some());
         assert!([job.differences, job.left_out].concat().concat().contains(word), "{word}");
-    }
-}
-
-#[test]
-fn service_whose_arguments_depend_on_a_left_out_setting_has_no_task() {
-    for (setting, argument, has_task) in [
-        ("EnvironmentFile=/a", "${D}", false),
-        ("EnvironmentFile=-/a", "$OPTS", false),
-        ("UnsetEnvironment=D", "${D}", false),
-        ("EnvironmentFile=/a", "${OTHER}", true),
-        ("UnsetEnvironment=D", "b", true),
-    ] {
-        let service = format!("[Service]\nEnvironment=D=/tmp/a\n{setting}\nExecStart=/bin/a {argument}\n");
-        let files = [("a.timer", TIMER), ("a.service", service.as_str())];
-        assert_eq!(import(&files)[0].task.is_some(), has_task, "{service}");
-        assert_reported(&files, "Environment");
     }
 }
 

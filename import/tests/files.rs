@@ -114,7 +114,7 @@ fn crontabs_become_tasks() {
 }
 
 #[test]
-fn names_of_jobs_do_not_depend_on_other_lines() {
+fn names_of_jobs_get_a_hash_only_if_they_collide() {
     let names = |lines: &[&str]| -> Vec<String> {
         let file = File { path: "cron.d/shop".to_owned(), text: lines.join("\n"), ..File::default() };
         let jobs = import_crontabs(&[file], Dialect::Debian, &context()).expect("a known place");
@@ -128,12 +128,14 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
         "0 1 * * * root cd /srv/b && php app purge-users",
     ];
     let alone: Vec<String> = lines.iter().flat_map(|line| names(&[line])).collect();
-    assert_eq!(names(&lines), alone);
+    assert_eq!(names(&lines[..2]), ["shop-php-app-send-invoices", "shop-php-app-purge-users"]);
+    assert_eq!(std::collections::BTreeSet::from_iter(names(&lines)).len(), lines.len());
+    assert_eq!(names(&lines[2..]), names(&lines)[2..]);
     assert_eq!(names(&["30 5 * * 1  root  php  app send-invoices"]), alone[..1]);
-    // Lines with the same command share a task, unless they repeat each other.
+    // Lines with the same command are numbered.
     let twins = ["@reboot root php app send-invoices", "0 9 * * * root php app send-invoices", lines[0], lines[0]];
     let name = alone[0].as_str();
-    assert_eq!(names(&twins), [name, name, name, &format!("{name}-2")]);
+    assert_eq!(names(&twins), [name, name, &format!("{name}-2"), &format!("{name}-3")]);
 }
 
 #[test]

@@ -214,6 +214,11 @@ fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     if let Some(dir) = action.dir.as_ref().filter(|dir| !dir.starts_with('/') || dir.contains('\0')) {
         return Err(Rejection::invalid("action.dir", format!("{dir:?} is not an absolute path")));
     }
+    let is_original =
+        |text: &String| text.ends_with(".timer") || text.starts_with('/') && text.matches('#').count() >= 2;
+    if !action.replaces.iter().all(is_original) {
+        return Err(Rejection::invalid("action.replaces", "expected the name of a timer, or what a take-over has set"));
+    }
     let is_user = |user: &&String| {
         (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len())
             && !user.starts_with('-')

@@ -8,18 +8,10 @@ from pathlib import Path
 PACKAGES_MIN = 40
 # Shells set these for themselves.
 SHELL_VARIABLES = {"$PWD", "$OLDPWD", "$SHLVL", "$_"}
+# These differ between any two starts of a service.
+START_VARIABLES = {"$INVOCATION_ID", "$JOURNAL_STREAM", "$SYSTEMD_EXEC_PID", "$MAINPID"}
 # The words with which the plan of a job can explain a difference. A variable is also explained by its name.
-EXPLANATIONS = {
-    "starts": r"Condition\w+=|Assert\w+=|Requi(res|site)=|EnvironmentFile=|ExecStop\w*=|may not run there|ExecStartPost runs beside",
-    "result": r"SuccessExitStatus=|Condition\w+=|Assert\w+=|Requi(res|site)=|EnvironmentFile=",
-    "hidden failure": r"does not reach the exit code|ends with 0 when its job fails",
-    "false failure": r"if its test is false",
-    "arguments": r"EnvironmentFile=|carriage return|looked up in the PATH",
-    "user": r"DynamicUser=|PermissionsStartOnly=",
-    "groups": r"\b(Supplementary)?Groups?=|DynamicUser=|prefix \+ or !",
-    "folder": r"RootDirectory=",
-    "input": r"StandardInput\w*=",
-}
+EXPLANATIONS = {"starts": "may not run there", "arguments": "carriage return"}
 
 step, folder = sys.argv[1], Path(sys.argv[2])
 
@@ -36,7 +28,7 @@ def write_tasks():
     tasks = read_tasks()
     for task in tasks:
         task["schedule"] = {"manual": True}
-        task["policy"].pop("notify", None)
+        task["name"] += "." + task["labels"]["imported"]
         task["policy"]["require"] = {"host": "lab"}
     (folder / "tasks.json").write_text(json.dumps(tasks))
     (folder / "names").write_text("".join(task["name"] + "\n" for task in tasks))
@@ -69,14 +61,13 @@ def find_differences(there, here, succeeded_there, succeeded_here):
     if len(there) != len(here):
         yield "starts", len(there), len(here)
     for one, other in zip(there, here):
-        for key in sorted((one.keys() | other.keys()) - SHELL_VARIABLES):
+        for key in sorted((one.keys() | other.keys()) - SHELL_VARIABLES - START_VARIABLES):
             if one.get(key) != other.get(key):
                 yield key, one.get(key), other.get(key)
     if succeeded_there is None:
-        # Cron has no result. Its job has failed if a program has.
-        has_failed = any("--exit=" in record["arguments"] for record in there)
-        if has_failed == succeeded_here:
-            yield "hidden failure" if has_failed else "false failure", not has_failed, succeeded_here
+        # Cron has no result. A run may fail only if a program has.
+        if not succeeded_here and not any("--exit=" in record["arguments"] for record in there):
+            yield "false failure", True, succeeded_here
     elif succeeded_there != succeeded_here:
         yield "result", succeeded_there, succeeded_here
 
@@ -91,10 +82,9 @@ def is_common(kind, there, here, common):
 
 
 def is_explained(kind, text):
-    if not kind.startswith("$"):
-        return re.search(EXPLANATIONS[kind], text)
-    setting = re.fullmatch(r"\$(\w+)_DIRECTORY", kind)
-    return re.search(rf"\b{re.escape(kind[1:])}\b|EnvironmentFile=" + (f"|{setting[1].title()}Directory=" if setting else ""), text)
+    if kind.startswith("$"):
+        return re.search(rf"\b{re.escape(kind[1:])}\b", text)
+    return kind in EXPLANATIONS and EXPLANATIONS[kind] in text
 
 
 def compare():
@@ -105,6 +95,7 @@ def compare():
     for system in ("crontab", "systemd"):
         for key, name, text, common in read_plan(system):
             unplanned.discard(key)
+            name += "." + system
             if name not in results["here"]:
                 is_wrong = there[key] and re.search("not run there|masked|not enabled|there ignores", text)
                 verdict, details = "FAILED" if is_wrong else "not imported", [text]

@@ -59,7 +59,8 @@ prepare() {
         [ -n "$file" ] || continue
         echo "$name $file" >>timers
         mkdir -p "$UNITS/$file.d"
-        printf '[Service]\nEnvironment=PROBE_JOB=%s\n' "${name/@*/@.timer}" >"$UNITS/$file.d/zz-probe.conf"
+        # Both sides start the service, so a limit of its starts would stop the second.
+        printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nEnvironment=PROBE_JOB=%s\n' "${name/@*/@.timer}" >"$UNITS/$file.d/zz-probe.conf"
     done < <(enabled_timers)
     systemctl daemon-reload
 }

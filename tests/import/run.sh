@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 lab=tests/systemd/lab.sh here=tests/import
 # Programs of other packages that jobs start. The probe stands for them, too.
-OTHER_PROGRAMS=(probe sleep sponge perl find install systemctl systemd-inhibit)
+OTHER_PROGRAMS=(probe sleep sponge perl find install systemd-inhibit)
 OTHER_FILES=(usr/bin/{certbot,django-admin,ipmitool,mailman} usr/sbin/ctlinnd)
 
 reason=$($lab missing)

@@ -25,15 +25,17 @@ const SCHEDULE_CHARS_MAX: usize = 60;
 const COMMON_DIFFERENCES: [(&str, &str); 2] = [
     (
         "crontab",
-        "Cron mails what a job prints. Here the output is kept, and only the exit code makes a run fail.\n\
+        "As under cron, what a job prints is news: it is mailed, and fails the run. An exit code without output is no failure.\n\
          Commands also get USER and SCHED_*.\n",
     ),
     (
         "systemd",
-        "Commands get a session as under cron, with /etc/environment and limits.conf, and their output is not in the journal.\n\
-         They always get HOME, USER, LOGNAME, SHELL=/bin/sh and SCHED_*, but not INVOCATION_ID, JOURNAL_STREAM, SYSTEMD_* or TRIGGER_*.\n",
+        "Each task starts its service through systemd, on the machine that has it. Services get no TRIGGER_*.\n",
     ),
 ];
+
+/// Why the job of a package is not imported. The plan lists all of them in one line.
+const OF_PACKAGE: &str = "stay with their packages, unless you name their files";
 
 /// Prints what an import would do. If the output format is JSON or YAML, prints the task documents instead.
 pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), CliError> {
@@ -71,6 +73,17 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
             "--prune: {} is invalid, so its task could be dequeued by mistake; correct or delete it. Nothing has changed",
             job.source
         )));
+    }
+    // A cron job, a timer and a task that someone has written can all be called `backup`.
+    for job in jobs.iter().filter(|job| job.origin.is_some() && job.task.is_some()) {
+        let existing =
+            super::take_over::find_task(cluster, &cluster.task_ref(&job.name)).await?.and_then(|task| task.spec);
+        if existing.is_some_and(|spec| spec.labels.get(IMPORT_LABEL) != Some(&value_name(args.system))) {
+            let name = &job.name;
+            return Err(CliError::Failed(format!(
+                "task {name} is not from this import; rename it, or use -n. Nothing has changed"
+            )));
+        }
     }
     let without_task = jobs.iter().filter(|job| job.task.is_none());
     let text = serde_json::to_string(&documents).map_err(CliError::usage)?;
@@ -173,6 +186,9 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
             job.skip(format!("its task would be refused: {problem}"));
         }
     }
+    if args.take_over || args.paths.is_empty() && args.compare.is_none() {
+        jobs.iter_mut().for_each(|job| leave_alone_if_needed(job, args));
+    }
     if jobs.is_empty() && !args.take_over {
         let what = format!("no job of {} in {} files", value_name(args.system), files.len());
         return Err(CliError::Usage(what));
@@ -186,6 +202,19 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         task.policy = PolicySpec::parse(pairs).map_err(usage_error)?;
     }
     Ok(jobs)
+}
+
+/// Skips a job of this machine if a package manages it, or if its task would not do the same.
+fn leave_alone_if_needed(job: &mut Job, args: &Import) {
+    let path = job.source.split(':').next().unwrap_or_default();
+    let is_named = args.paths.iter().any(|named| named.canonicalize().ok() == Path::new(path).canonicalize().ok());
+    if !is_named && crate::machine::is_of_package(path) {
+        job.skip(OF_PACKAGE.to_owned());
+    } else if job.task.is_some() && job.may_be_idle {
+        job.skip(format!("stays there: {}", job.differences.join("; ")));
+    } else if job.task.is_some() && !job.left_out.is_empty() {
+        job.skip(format!("stays there, because a task would lose {}", job.left_out.join("; ")));
+    }
 }
 
 /// The program with which systemd-cron turns crontabs into timers.
@@ -268,10 +297,16 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
             let _ = write!(details, "\n{} ({})\n  {}\n", job.name, to_one_line(&job.source), lines.join("\n  "));
         }
     }
-    let without = jobs.iter().filter(|job| job.task.is_none());
-    let without: Vec<String> = without
+    let (of_packages, without): (Vec<_>, Vec<_>) =
+        jobs.iter().filter(|job| job.task.is_none()).partition(|job| job.left_out == [OF_PACKAGE]);
+    let mut without: Vec<String> = without
+        .iter()
         .map(|job| to_one_line(&format!("  {} ({}): {}", job.name, job.source, job.left_out.join("; "))) + "\n")
         .collect();
+    let files = BTreeSet::from_iter(of_packages.iter().filter_map(|job| job.source.split(':').next()));
+    if !files.is_empty() {
+        without.push(format!("  {} jobs {OF_PACKAGE}: {}\n", of_packages.len(), Vec::from_iter(files).join(" ")));
+    }
     let head = if without.is_empty() { "" } else { "\nNot imported:\n" };
     let mut tasks = jobs.iter().filter_map(|job| job.task.as_ref());
     let once = if tasks.any(|task| task.policy.get("delivery") == Some("at-most-once")) {

@@ -12,6 +12,9 @@
 //! never imported again, because its task is now the source of truth. If a take-over fails, it gives back the jobs that it has moved, as an
 //! undo does. Jobs from a user's crontab are an exception: if such a job cannot be moved, it stays with cron and the take-over continues.
 //! Without this exception, any user could block the whole take-over.
+//!
+//! A task names its original in `replaces`, and its worker skips it while that original is active. So a job still starts once if a playbook
+//! restores its line, if the machine is reinstalled, or if an undo cannot reach the cluster. The next take-over finds the task by that value.
 
 use super::{CommandContext, document_context, import, newest_runs, to_submission, warnings};
 use crate::args::Import;
@@ -28,7 +31,7 @@ use sched_core::workers::session::serves_queue;
 use sched_core::{TaskId, Timestamp};
 use sched_document::Document;
 use sched_document::view::AppliedTaskView;
-use sched_import::{CrontabPlace, IMPORT_LABEL, Job, Origin};
+use sched_import::{CrontabPlace, IMPORT_LABEL, Job, Origin, Original, TAKE_OVER_LABEL};
 use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
 use sched_proto::show::next_run_time;
@@ -40,9 +43,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tempfile::NamedTempFile;
 
-/// Label for the tasks that `import --take-over` creates. Its value is the host name. These tasks get this label instead of the usual
-/// import label, so that `--prune` does not dequeue them.
-const TAKE_OVER_LABEL: &str = "taken-over";
 const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
 /// After an interrupted take-over, missed occurrences up to this age are backfilled. If all missed occurrences are older, only the latest
@@ -54,7 +54,7 @@ const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A trial run checks whether a user can run commands. These two constants set the trial's timeout, and how long the cluster keeps the
 /// record of the trial.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
-const TRIAL_KEEP_FOR: &str = "1m";
+const TRIAL_KEEP_FOR: &str = "3s";
 
 /// The on-disk record of the cron and systemd jobs that have moved from this machine to the cluster.
 #[derive(Serialize, Deserialize, Default)]
@@ -77,11 +77,14 @@ struct Handover {
     handled_until: Timestamp,
     /// The id of the job's task. It is `None` at first, and is set when the take-over completes or when an undo looks up the task.
     id: Option<u64>,
+    /// Whether the job has a task already and has not changed since, so that the task keeps what operators have made of it.
+    #[serde(skip)]
+    keeps_task: bool,
 }
 
 impl Record {
     /// Locks and reads the take-over record. The returned file holds the lock. Until that file is dropped, any other take-over or undo on
-    /// this machine fails.
+    /// this machine fails. The record must belong to `cluster`, unless that is empty.
     fn open(cluster: String) -> Result<(Self, File), CliError> {
         let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
         // Make the folder private. Otherwise any user could open and lock it, and thus block every take-over.
@@ -97,7 +100,7 @@ impl Record {
         }
         let read = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
         let record = read.map_err(file_error(&path))?;
-        if record.cluster != cluster {
+        if record.cluster != cluster && !cluster.is_empty() {
             let (path, other) = (path.display(), &record.cluster);
             return Err(refuse(&format!(
                 "{path}: the jobs of this machine are in cluster {other}, not in {cluster}; log in to that one"
@@ -113,6 +116,18 @@ impl Record {
         }
         let text = serde_json::to_string_pretty(self).map_err(CliError::usage)?;
         machine::replace_file(&path, &text, 0o600)
+    }
+
+    /// Checks that the originals can be changed, and deletes the marked copies of lines that have come back.
+    fn prepare_undo(&mut self) -> Result<(), CliError> {
+        for job in self.jobs.iter().filter(|_| !self.is_undoing) {
+            if machine::exists(&job.origin, &job.name)? {
+                machine::check_rights(&job.origin)?;
+                machine::drop_restored(&job.origin, &job.name)?;
+            }
+        }
+        self.is_undoing = true;
+        self.save()
     }
 
     fn put(&mut self, job: &Handover) -> Result<(), CliError> {
@@ -170,20 +185,15 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         let origin = job.origin.as_ref();
         origin.is_none_or(|origin| machine::is_selected(origin, &args.paths))
     });
+    let cluster_id = running_cluster_id(cluster).await?;
+    let mut existing = read_existing_tasks(cluster, &host).await?;
     let mut planned = Vec::new();
     for job in &mut jobs {
-        planned.extend(plan_handover(job, &host, cluster.global.namespace())?);
+        planned.extend(plan_handover(job, &host, cluster.global.namespace(), &mut existing)?);
     }
-    // Several crontab lines can form one task, which is handed over only once.
-    let mut names = BTreeSet::new();
-    planned.retain(|job| names.insert(job.name.clone()));
     if cluster.global.output.is_human_readable() && !jobs.is_empty() {
         output::write(output::escape_controls(&format!("{}\n", import::format_plan(&jobs))).as_bytes())?;
     }
-    if planned.is_empty() && !machine::resolve(RECORD_FILE).exists() {
-        return Err(refuse("this machine has no job that can be taken over"));
-    }
-    let cluster_id = running_cluster_id(cluster).await?;
     let workers = wait_for_own_worker(cluster, &host).await?;
     let planned_names: BTreeSet<String> = planned.iter().map(|job| job.name.clone()).collect();
     let planned = check_handovers(cluster, planned, &host, &workers).await?;
@@ -192,7 +202,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
     }
 
-    let earlier: BTreeSet<u64> = record.jobs.iter().filter_map(|job| job.id).collect();
+    let earlier: BTreeSet<u64> = record.jobs.iter().chain(&planned).filter_map(|job| job.id).collect();
     let moved = move_jobs(cluster, &mut record, planned).await;
     if moved.is_err() {
         output::print_message(&roll_back(cluster, &mut record, &earlier).await);
@@ -240,8 +250,46 @@ async fn roll_back(cluster: &CommandContext, record: &mut Record, earlier: &BTre
     format!("schedcli: the take-over is incomplete, and its rollback has failed: {error}\n{state}")
 }
 
+/// A task of an earlier take-over on this machine, or on one that had its name.
+struct ExistingTask {
+    id: u64,
+    name: String,
+    action: CommandAction,
+}
+
+impl ExistingTask {
+    /// Whether the task has replaced this job. `crontab` is the text of the job's file.
+    fn replaces(&self, origin: &Origin, crontab: &str) -> bool {
+        match (self.action.replaces.as_deref().and_then(Original::parse), origin) {
+            (Some(Original::Timer(replaced)), Origin::Timer { unit, .. }) => replaced == unit,
+            (Some(Original::Line(line)), Origin::CronLine { path, number, .. }) => {
+                line.path == path && line.find_active(crontab).contains(number)
+            }
+            _ => false,
+        }
+    }
+}
+
+async fn read_existing_tasks(cluster: &CommandContext, host: &str) -> Result<Vec<ExistingTask>, CliError> {
+    let labels = [(TAKE_OVER_LABEL.to_owned(), host.to_owned())].into();
+    let request =
+        v1::ListTasksRequest { labels, namespace: Some(cluster.global.namespace().to_owned()), ..Default::default() };
+    let read = |task: v1::Task| {
+        let is_alive = matches!(task.state(), v1::TaskState::Queued | v1::TaskState::Running);
+        let spec = task.spec.filter(|_| is_alive)?;
+        let Action::Command(action) = spec.action?.kind? else { return None };
+        Some(ExistingTask { id: task.id, name: spec.name?, action })
+    };
+    Ok(cluster.client.list_all(request).await?.into_iter().filter_map(read).collect())
+}
+
 /// Plans a task that runs the job on this machine only. Returns `None` if the job has to stay with cron or systemd.
-fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Handover>, CliError> {
+fn plan_handover(
+    job: &mut Job,
+    host: &str,
+    namespace: &str,
+    existing: &mut Vec<ExistingTask>,
+) -> Result<Option<Handover>, CliError> {
     let (Some(origin), Some(mut task)) = (job.origin.clone(), job.task.clone()) else {
         if job.task.is_some() {
             job.skip("stays there: only lines of crontabs and timers can be taken over".to_owned());
@@ -253,15 +301,9 @@ fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Ha
             let why = "stays with cron: it tests for systemd, which usually has a timer for the same work";
             (None, command.contains("/run/systemd/system").then_some(why))
         }
-        Origin::Timer { unit, service, user, .. } => {
-            let (state, shown) = (TimerState::read(unit)?, machine::user_of_service(service)?);
-            let has_other_user = user.as_ref().zip(shown).is_some_and(|(read, shown)| *read != shown);
-            let why = if state.is_active {
-                has_other_user.then_some("stays with systemd: its service has another user than its files say")
-            } else {
-                Some("stays with systemd: the timer is not active")
-            };
-            (state.handled_until, why)
+        Origin::Timer { unit, .. } => {
+            let state = TimerState::read(unit)?;
+            (state.handled_until, (!state.is_active).then_some("stays with systemd: the timer is not active"))
         }
     };
     let is_single = !task.schedule.is_periodic();
@@ -269,7 +311,24 @@ fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Ha
         job.skip(why.to_owned());
         return Ok(None);
     }
-    job.name = format!("{host}.{}", job.name);
+    let crontab = if let Origin::CronLine { path, .. } = &origin { machine::read_crontab(path)? } else { Vec::new() };
+    let (crontab, wanted) = (String::from_utf8_lossy(&crontab), format!("{host}.{}", job.name));
+    let mut names = std::iter::once(wanted.clone()).chain((2..).map(|number| format!("{wanted}-{number}")));
+    job.name = names.find(|name| existing.iter().all(|task| task.name != *name)).unwrap_or_default();
+    let own = existing.iter_mut().find(|task| task.replaces(&origin, &crontab));
+    own.iter().for_each(|own| job.name.clone_from(&own.name));
+    let Ok(Action::Command(mut action)) = Action::decode(&task.action.bytes) else { return Ok(None) };
+    action.replaces = Some(match &origin {
+        Origin::CronLine { path, number, .. } => Original::describe_line(path, &crontab, *number, &job.name),
+        Origin::Timer { unit, .. } => unit.clone(),
+    });
+    let id = own.as_ref().map(|own| own.id);
+    // Taking the value keeps a second, equal line from getting the same task.
+    let keeps_task =
+        own.is_some_and(|own| own.action.replaces.take() == action.replaces && own.action.env == action.env);
+    // Reserve the name for the following jobs.
+    existing.push(ExistingTask { id: 0, name: job.name.clone(), action: CommandAction::default() });
+    task.action = Action::Command(action).check_and_encode().map_err(CliError::usage)?;
     task.name = Some(job.name.clone());
     task.labels.remove(IMPORT_LABEL);
     task.labels.insert(TAKE_OVER_LABEL.to_owned(), host.to_owned());
@@ -283,7 +342,8 @@ fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Ha
         origin,
         task: Document::from_spec(&task),
         handled_until: handled_until.unwrap_or_else(now),
-        id: None,
+        id,
+        keeps_task,
     }))
 }
 
@@ -372,11 +432,10 @@ async fn check_handover(
         )));
     }
     let request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
-    if cluster.client.call(request).await?.result() != v1::ApplyResult::Created {
-        let why = "its task exists, and its original runs too; remove one of them";
-        return Err(CliError::Failed(why.to_owned()));
+    if cluster.client.call(request).await?.result() != v1::ApplyResult::Created && job.id.is_none() {
+        return Err(CliError::Failed("another task has its name; rename or dequeue that task".to_owned()));
     }
-    let imported_name = &job.name[host.len() + 1..];
+    let imported_name = job.name.strip_prefix(&format!("{host}.")).unwrap_or(&job.name);
     let imported = find_task(cluster, &cluster.task_ref(imported_name)).await?;
     let is_for_other_host = |policy: &v1::Param| {
         policy.key == "require" && policy.value.strip_prefix("host=").is_some_and(|other| other != host)
@@ -429,7 +488,7 @@ async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String
     let mut trial = sched_client::task(Schedule::Now, Action::Command(action))?;
     trial.namespace.clone_from(&spec.namespace);
     let required = required_labels(spec).into_iter().map(|label| ("require", label));
-    for (name, value) in required.chain([("keep_for", TRIAL_KEEP_FOR)]) {
+    for (name, value) in required.chain([("keep_for", TRIAL_KEEP_FOR), ("notify", "none")]) {
         trial.policy.add(name, value).map_err(CliError::usage)?;
     }
     let trial = cluster.client.submit(Submission::new(trial)).await?;
@@ -483,7 +542,7 @@ async fn try_to_move_job(
     job: Handover,
 ) -> Result<Option<AppliedTaskView>, CliError> {
     match move_job(cluster, record, job.clone()).await {
-        Err(error) if job.fails_alone(&error) => {
+        Err(error) if job.fails_alone(&error) && job.id.is_none() => {
             let task = find_task(cluster, &job.by_name()).await?;
             return_job(cluster, &Handover { id: task.as_ref().map(|task| task.id), ..job.clone() }, task).await?;
             record.remove(&job)?;
@@ -506,6 +565,10 @@ async fn move_job(
         job.handled_until = job.handled_until.max(shown.unwrap_or(Timestamp::MIN));
         record.put(&job)?;
     }
+    if job.keeps_task {
+        return Ok(to_result(find_task(cluster, &job.task_ref()).await?.unwrap_or_default(), "switched off again"));
+    }
+    let result = if job.id.is_some() { "updated from its changed line" } else { "taken over" };
     let (submission, recurrence) = job.compile()?;
     let reply = cluster.client.call(submission.to_apply_request()).await?;
     let task = reply.task.unwrap_or_default();
@@ -527,7 +590,7 @@ async fn move_job(
         }
     }
     record.put(&job)?;
-    let mut moved = to_result(task, "taken over");
+    let mut moved = to_result(task, result);
     moved.task.warnings = reply.warnings;
     Ok(moved)
 }
@@ -553,27 +616,31 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
         return Err(refuse("no job of this machine is taken over"));
     }
     let (mut record, _lock) = Record::open(running_cluster_id(cluster).await?)?;
+    record.prepare_undo()?;
+    let returned = return_jobs(cluster, &mut record, &BTreeSet::new()).await?;
+    cluster.print(&returned[..], view::format_apply_results)
+}
+
+/// Gives the jobs back after [`undo`] has failed with `error`. Their tasks stay in the cluster, but give way to the originals.
+pub(super) async fn undo_without_cluster(error: CliError) -> Result<(), CliError> {
+    if !machine::resolve(RECORD_FILE).exists() {
+        return Err(error);
+    }
+    let ((mut record, _lock), mut names) = (Record::open(String::new())?, String::new());
+    record.prepare_undo()?;
     for job in &record.jobs {
         if machine::exists(&job.origin, &job.name)? {
-            machine::check_rights(&job.origin)?;
-        }
-        // Check that the caller may dequeue the task. A dry run of an empty update tests this, because it needs the same permission.
-        let request = v1::ApplyRequest {
-            task: Some(to_wire::task_ref(&job.task_ref())),
-            definition: Some(v1::apply_request::Definition::Patch("{}".to_owned())),
-            dry_run: true,
-            ..Default::default()
-        };
-        if let Err(error) = cluster.client.call(request).await
-            && (error.is_unreachable() || error.refusal() == Some(v1::FailureKind::Denied))
-        {
-            return Err(CliError::About(job.name.clone(), Box::new(error)));
+            machine::wait_for_quiet_time(&job.origin).await;
+            machine::switch_on(&job.origin, &job.name, now())?;
+            names += &format!(" {}", job.task_ref());
+        } else {
+            output::print_warning(&format!("{} stays a task: its original is gone", job.name));
         }
     }
-    let returned = return_jobs(cluster, &mut record, &BTreeSet::new()).await.inspect_err(|_| {
-        output::print_message("schedcli: the undo is incomplete; repeat it");
-    })?;
-    cluster.print(&returned[..], view::format_apply_results)
+    output::print_warning(&format!(
+        "{error}\nThe jobs are given back without the cluster. Their tasks are skipped; remove them with `schedcli dequeue{names}`"
+    ));
+    Record::default().save()
 }
 
 /// Gives the recorded jobs back to cron or systemd, newest first. Skips the jobs whose task id is in `kept`.
@@ -655,7 +722,7 @@ async fn has_started(cluster: &CommandContext, run: &v1::Run) -> Result<bool, Cl
     Ok(children.iter().any(|child| child.attempts_count > 0))
 }
 
-async fn find_task(cluster: &CommandContext, task: &TaskRef) -> Result<Option<v1::Task>, CliError> {
+pub(super) async fn find_task(cluster: &CommandContext, task: &TaskRef) -> Result<Option<v1::Task>, CliError> {
     match cluster.client.task(task).await {
         Err(error) if error.is_not_found() => Ok(None),
         reply => Ok(reply?.task),

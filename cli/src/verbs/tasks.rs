@@ -25,6 +25,7 @@ fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply]) -> Re
     if handles.is_empty() {
         return Ok(());
     }
+    super::warnings::print_from_node(cluster, handles);
     cluster.print(handles, view::format_task_handles)
 }
 

@@ -17,7 +17,7 @@ async fn import_shows_a_plan_and_sends_nothing() {
     let text = import("--user ann", CRONTAB).await.expect_success();
     let parts = [
         "NEXT THERE",
-        "ann~backup-",
+        "ann~nightly",
         "  at 02:30 on Monday",
         "the same",
         "Not imported:",
@@ -33,7 +33,7 @@ async fn import_writes_documents_that_can_be_enqueued() {
     let task = &tasks[0];
     assert_eq!(task["schedule"], serde_json::json!({"cron": "30 2 */2 * +MON", "tz": "Europe/Berlin"}));
     assert_eq!(task["action"]["command"], serde_json::json!(["/bin/sh", "-c", "/usr/bin/backup --full"]));
-    assert_eq!(task["policy"]["notify"], serde_json::json!(["mailto:ops@example.org"]));
+    assert_eq!(task["action"]["like_cron"], true);
     assert_eq!(task["policy"]["require"], serde_json::json!({"disk": "large"}));
     assert_eq!((&task["description"], tasks.as_array().map(Vec::len)), (&"Nightly".into(), Some(1)));
 }
@@ -54,11 +54,11 @@ async fn import_takes_the_local_zone_and_never_guesses() {
 #[tokio::test]
 async fn plan_shows_user_command_and_both_permissions() {
     let crontab = b"# caf\xe9\n@daily root cronic a\n@hourly root cronic a\n";
-    let parts = ["as root: cronic a", "--users root", "--allow-users root", "updates 1 tasks"];
+    let parts = ["as root: cronic a", "--users root", "--allow-users root", "updates 2 tasks"];
     assert_contains_all(&import("--system", crontab).await.expect_success(), &parts);
     let text = import("--user ann", crontab).await.expect_success();
     assert_contains_all(&text, &["as ann: root cronic a"]);
-    import("--system -o json", crontab).await.assert_stderr_contains("cronic ends with 0");
+    import("--system -o json", b"@reboot root a\n").await.assert_stderr_contains("starts when the machine does");
 }
 
 #[tokio::test]

@@ -5,6 +5,8 @@ use crate::support::{CliOutput, Endpoints as _, assert_contains_all, run_json, r
 use sched_core::Timestamp;
 use sched_fake::cluster_key;
 use sched_tests::cluster::{Cluster, Plan};
+use sched_tests::eventually;
+use sched_tests::worker::Worker;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -37,23 +39,40 @@ fn user() -> String {
     }
 }
 
+/// Whether the tests run as root, who alone can run the task of a system timer.
+fn may_start_services() -> bool {
+    let is_root = user() == "daemon";
+    if !is_root {
+        eprintln!("NOT RUN: only root can take over a timer");
+    }
+    is_root
+}
+
 /// A machine with a crontab and a yearly timer, and a cluster with a worker on it.
 struct Machine {
     root: tempfile::TempDir,
     cluster: Cluster,
+    _worker: Worker,
 }
 
 impl Machine {
     async fn start() -> Self {
-        let plan = Plan::nodes(1).with_arg("--slots=1").with_arg("--labels=host=web1");
+        let plan = Plan::nodes(1).with_arg("--slots=0");
         let mut cluster = Cluster::new(plan.not_started()).await.expect("a folder");
         cluster.use_key(cluster_key()).expect("written");
         cluster.start(0).expect("starts");
         cluster.wait_until_ready().await.expect("leads");
-        cluster.run_sample_task().await.expect("a worker");
-        run_ok(&cluster, &format!("namespace set default --users {},stranger", user())).await;
+        let mut worker = Worker::new(
+            &cluster,
+            "web1",
+            &["--slots=1", "--labels=host=web1", &format!("--allow-users=root,{}", user())],
+        );
         let root = tempfile::tempdir().expect("a folder");
-        let machine = Self { root, cluster };
+        worker.environment.push(("SCHED_IMPORT_ROOT".to_owned(), root.path().display().to_string()));
+        worker.start(&mut cluster).expect("starts");
+        cluster.run_sample_task().await.expect("a worker");
+        run_ok(&cluster, &format!("namespace set default --users {},root,stranger", user())).await;
+        let machine = Self { root, cluster, _worker: worker };
         for (path, text) in [
             (CRONTAB_PATH, CRONTAB),
             ("etc/systemd/system/clean.timer", "[Timer]\nOnCalendar=yearly\n"),
@@ -137,15 +156,6 @@ async fn user_that_the_worker_cannot_become_stops_the_take_over() {
 }
 
 #[tokio::test]
-async fn timer_stays_if_systemd_knows_another_user() {
-    let machine = Machine::start().await;
-    machine.write("properties", "User=stranger\n");
-    let ran = machine.take_over(TIMERS).await;
-    assert_contains_all(&ran.stdout, &["has another user than its files say"]);
-    assert!(machine.states().await.is_empty());
-}
-
-#[tokio::test]
 async fn undo_keeps_the_task_of_a_deleted_line() {
     let machine = Machine::start().await;
     machine.take_over(CRON).await.expect_success();
@@ -179,6 +189,9 @@ async fn failed_check_changes_neither_machine_nor_cluster() {
 
 #[tokio::test]
 async fn failed_take_over_gives_back_its_own_jobs_and_keeps_earlier_ones() {
+    if !may_start_services() {
+        return;
+    }
     let machine = Machine::start().await;
     machine.take_over(CRON).await.expect_success();
     let before = (machine.read(CRONTAB_PATH), machine.read(RECORD));
@@ -195,6 +208,9 @@ async fn failed_take_over_gives_back_its_own_jobs_and_keeps_earlier_ones() {
 
 #[tokio::test]
 async fn interrupted_take_over_is_completed_with_the_latest_pending_occurrence() {
+    if !may_start_services() {
+        return;
+    }
     let machine = Machine::start().await;
     machine.write("properties", "LastTriggerUSec=Wed 2020-01-01 00:00:07 UTC\n");
     // The rollback cannot write the record.
@@ -216,6 +232,9 @@ async fn interrupted_take_over_is_completed_with_the_latest_pending_occurrence()
 
 #[tokio::test]
 async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
+    if !may_start_services() {
+        return;
+    }
     let machine = Machine::start().await;
     let second = UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
     let last = Timestamp::from_millis(i64::try_from(second * 1000).expect("a time")).to_string();
@@ -234,6 +253,9 @@ async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
 
 #[tokio::test]
 async fn undo_does_not_repeat_a_run_for_each_worker_that_has_started() {
+    if !may_start_services() {
+        return;
+    }
     let machine = Machine::start().await;
     let (cluster, limit) = (&machine.cluster, Duration::from_secs(60));
     let service = "[Service]\nUser=ann\nExecStart=/bin/false\n";
@@ -251,4 +273,49 @@ async fn undo_does_not_repeat_a_run_for_each_worker_that_has_started() {
     machine.run("import undo").await.expect_success();
     let stamp = machine.read("started").lines().next().and_then(|line| line.parse::<u64>().ok());
     assert!(stamp >= Some(second), "{stamp:?}");
+}
+
+#[tokio::test]
+async fn line_that_comes_back_is_reported_and_taken_over_into_the_same_task() {
+    let machine = Machine::start().await;
+    machine.take_over(CRON).await.expect_success();
+    run_ok(&machine.cluster, "update web1.jobs-backup --time-limit 7m").await;
+    // A line counts as active only while a process has the name of a cron.
+    std::os::unix::fs::symlink("/bin/sh", machine.path("bin/cron")).expect("a link");
+    let mut cron = tokio::process::Command::new(machine.path("bin/cron"));
+    let _cron = cron.stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().expect("starts");
+    machine.write(CRONTAB_PATH, &CRONTAB.replace("report", "report --all"));
+    eventually("the status reports it", Duration::from_secs(60), async || {
+        let status = machine.run("status").await.stdout;
+        Ok(status.contains("on web1 are active again").then_some(()).ok_or(std::io::Error::other(status))?)
+    })
+    .await
+    .expect("in time");
+    for task in ["web1.jobs-backup", "web1.jobs-report"] {
+        machine.run(&format!("run {task} --wait")).await;
+        assert_eq!(run_json(&machine.cluster, &format!("runs {task} -o json")).await[0]["reason_code"], "terminated");
+    }
+
+    let text = machine.take_over(CRON).await.expect_success();
+    assert_contains_all(&text, &["switched off again", "updated from its changed line"]);
+    assert_eq!(machine.states().await, ["QUEUED", "QUEUED"]);
+    assert_contains_all(&run_ok(&machine.cluster, "export").await, &["7m", "report --all"]);
+}
+
+#[tokio::test]
+async fn undo_works_without_a_cluster_and_doubles_no_line() {
+    let machine = Machine::start().await;
+    machine.take_over(CRON).await.expect_success();
+    machine.write(CRONTAB_PATH, &(machine.read(CRONTAB_PATH) + "0 0 1 2 * ann report\n"));
+    let ran = machine.run("import undo --endpoint 127.0.0.1:1 --deadline 200ms").await;
+    assert_contains_all(&ran.stderr, &["without the cluster", "schedcli dequeue"]);
+    assert_eq!((ran.code, machine.read(CRONTAB_PATH).as_str()), (0, CRONTAB));
+}
+
+#[tokio::test]
+async fn job_that_would_lose_something_stays() {
+    let machine = Machine::start().await;
+    machine.write("etc/systemd/system/clean.timer", "[Timer]\nOnCalendar=yearly\nOnBootSec=5\n");
+    assert_contains_all(&machine.take_over(TIMERS).await.stdout, &["a task would lose OnBootSec=5"]);
+    assert!(machine.states().await.is_empty() && !machine.path(DROP_IN).exists());
 }

@@ -120,6 +120,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("limit-cpu", "-- ls", "1500ms", "90s"),
     enqueue_case("limit-memory", "-- ls", "9x", "512M"),
     enqueue_case("limit-files", "-- ls", "x", NUMBER),
+    enqueue_case("replaces", "-- ls", "x", "timer"),
     enqueue_case("image", "", "a b", "ghcr.io/acme/backup:1.4"),
     enqueue_case("volume", "--image alpine", "nonsense", "/srv/backup:/backup"),
     enqueue_case("cpus", "--image alpine", "many", "0.5"),

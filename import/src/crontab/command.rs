@@ -1,12 +1,11 @@
 //! Imports a job's command and environment variables. These work the same way in crontabs and anacrontabs.
 
 use crate::plan::JobDraft;
-use crate::shell;
 use sched_proto::action::CommandAction;
 use std::collections::BTreeMap;
 
-/// Variables that affect the mails that cron sends.
-const MAIL_VARIABLES: [&str; 4] = ["MAILFROM", "MAILSUBJECT", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"];
+/// Variables that affect the mails of some crons, but not those of a worker.
+const MAIL_VARIABLES: [&str; 2] = ["MAILSUBJECT", "CONTENT_TRANSFER_ENCODING"];
 
 /// Substrings to look for in a command, each with a warning to report. A match shows that the command depends on another scheduler on the
 /// machine.
@@ -40,18 +39,13 @@ pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraf
     }
 }
 
-/// Returns the action that runs a command in a shell, and turns MAILTO into notifications of failures.
+/// Returns the action that runs a command in a shell, as cron does.
 pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDraft) -> CommandAction {
     draft.start_once();
-    let addresses = env.get("MAILTO").into_iter().flat_map(|list| list.split(','));
-    for address in addresses.map(str::trim).filter(|address| !address.is_empty()) {
-        draft.mail_on_failure(address);
-    }
     let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
     draft.left_out.extend(of_mail.map(|name| format!("the effect of {name} on mails")));
     let of_machine = MACHINE_DIFFERENCES.iter().filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
     draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
-    draft.differences.extend(shell::exit_code_differences(command));
     let dir = env.get("HOME").cloned();
     let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();
     CommandAction {
@@ -61,6 +55,7 @@ pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: 
         user: Some(user.to_owned()),
         // As under cron, daemons that the job starts keep running after it ends.
         keep_processes: true,
+        like_cron: true,
         ..CommandAction::default()
     }
 }

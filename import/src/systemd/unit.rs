@@ -5,14 +5,10 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Settings that are ignored without a warning, because they affect neither what runs nor when it runs.
-const INERT_SETTINGS: [(&str, &[&str]); 3] = [
-    ("Unit", &["Description", "Documentation"]),
-    ("Install", &["WantedBy", "RequiredBy", "Also", "DefaultInstance"]),
-    ("Service", &["SyslogIdentifier"]),
-];
+const INERT_SETTINGS: [(&str, &[&str]); 2] =
+    [("Unit", &["Description", "Documentation"]), ("Install", &["WantedBy", "RequiredBy", "Also", "DefaultInstance"])];
 
-/// Maximum size of a user's unit including its drop-ins, in bytes. It is limited because the cost of expanding variables grows with the
-/// square of the size.
+/// Maximum size of a user's unit including its drop-ins, in bytes.
 const USER_UNIT_BYTES_MAX: usize = 16 * 1024;
 
 /// The instance of systemd that runs a unit.
@@ -297,18 +293,8 @@ impl Unit {
 
     /// Parses the last value of a setting. If `parse` rejects the value, the setting is later reported as not imported.
     pub(super) fn parse<T>(&self, section: &str, name: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
-        self.parse_synonyms(section, &[name], parse)
-    }
-
-    /// Like [`parse`](Self::parse), for a setting with several names.
-    pub(super) fn parse_synonyms<T>(
-        &self,
-        section: &str,
-        names: &[&str],
-        parse: impl Fn(&str) -> Option<T>,
-    ) -> Option<T> {
-        let parsed = parse(self.entries(section, names).pop()?.1);
-        self.lines(section, names).pop()?.is_understood.set(parsed.is_some());
+        let parsed = parse(self.last_value(section, name)?);
+        self.lines(section, &[name]).pop()?.is_understood.set(parsed.is_some());
         parsed
     }
 
@@ -322,11 +308,6 @@ impl Unit {
         let is_on = self.flag(section, name);
         self.parse(section, name, |text| parse_flag(text).filter(|is_on| !is_on));
         is_on
-    }
-
-    /// Whether a setting has a non-empty value. This does not mark the setting as read, so it can still be reported as not imported.
-    pub(super) fn has(&self, section: &str, name: &str) -> bool {
-        self.peek(section, name).is_some_and(|value| !value.is_empty())
     }
 
     /// Returns all settings, lines and files that the importer did not handle. A setting outside `[Unit]` and `main_section` is prefixed

@@ -99,6 +99,8 @@ fn actions() -> Vec<Action> {
             user: Some("backup".into()),
             limits: Some(ProcessLimits { cpu_s: Some(1), memory_bytes: Some(1 << 30), files: Some(30) }),
             keep_processes: true,
+            like_cron: true,
+            replaces: Some("a.timer".into()),
             secret_env: BTreeMap::from([("C".into(), secret("db", ""))]),
             secret_input: None,
         }),

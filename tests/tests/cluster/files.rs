@@ -187,15 +187,18 @@ fn second_import_updates_and_does_not_duplicate() {
             results_by_name(&reply)
         };
         let first = "0 3 * * * root /usr/bin/backup --all\n0 4 * * * root /usr/bin/report\n";
-        let expected = results(&[("crontab-backup-d46ade", "created"), ("crontab-report-1b704c", "created")]);
+        let expected = results(&[("crontab-backup", "created"), ("crontab-report", "created")]);
         ensure!(import(first, &[]).await? == expected, "first");
-        let expected = results(&[("crontab-backup-d46ade", "unchanged"), ("crontab-report-1b704c", "unchanged")]);
+        let expected = results(&[("crontab-backup", "unchanged"), ("crontab-report", "unchanged")]);
         ensure!(import(first, &[]).await? == expected, "again");
         let second = "30 3 * * * root /usr/bin/backup --all\n";
-        ensure!(import(second, &[]).await? == results(&[("crontab-backup-d46ade", "updated")]), "changed");
-        let expected = results(&[("crontab-backup-d46ade", "unchanged"), ("crontab-report-1b704c", "removed")]);
+        ensure!(import(second, &[]).await? == results(&[("crontab-backup", "updated")]), "changed");
+        let expected = results(&[("crontab-backup", "unchanged"), ("crontab-report", "removed")]);
         ensure!(import(second, &["--prune"]).await? == expected, "pruned");
         ensure!(cluster.count(&["list", "--state", "QUEUED"]).await? == 1, "one task is left");
+        cluster.enqueue(&["--name", "crontab-report", "--manual", "--sample", "ok"]).await?;
+        let refusal = format!("{:#}", import(first, &[]).await.expect_err("the name is in use"));
+        ensure!(refusal.contains("not from this import"), "{refusal}");
         Ok(())
     });
 }

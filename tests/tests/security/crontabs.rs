@@ -2,7 +2,6 @@
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root, words};
 use anyhow::{Context, Result, ensure};
-use rustix::process::Signal;
 use sched_tests::cli::{self, CliOutput};
 use sched_tests::{Cluster, Plan, scenario};
 use std::fs;
@@ -145,7 +144,7 @@ fn crontab_of_one_user_keeps_no_other_from_being_taken_over() {
         let of_system = format!("@yearly {user} id\n");
         let of_system = write(cluster, "etc/cron.d/app", 0o644, of_system.as_bytes())?;
         let said = run_on_machine(cluster, TAKE_OVER).await?;
-        let parts = ["its original runs too", "nobody", "2 of 3 jobs stay"];
+        let parts = ["nobody", "1 of 3 jobs stay"];
         ensure!(parts.iter().all(|part| said.stderr.contains(part)), "{said}");
         ensure!(said.stdout.contains("too many variables"), "{said}");
         ensure!(fs::read_to_string(of_system)?.starts_with("# taken over"), "{said}");
@@ -160,14 +159,15 @@ fn crontab_that_changes_during_a_take_over_stays_alone() {
         let crontab = write(cluster, &format!("var/spool/cron/{user}"), 0o600, b"@yearly true\n")?;
         let of_system = format!("@yearly {user} id\n");
         let of_system = write(cluster, "etc/cron.d/app", 0o644, of_system.as_bytes())?;
-        // The take-over prints its plan, and then waits for the node.
-        cluster.nodes[0].signal(Signal::STOP)?;
-        let mut command = cluster.command_at(0, &words(TAKE_OVER))?;
+        // The take-over prints its plan, and then waits for the worker.
+        let mut command = cluster.command_at(0, &words(&TAKE_OVER.replace("web1", "web2")))?;
         command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
         let mut take_over = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         take_over.stdout.as_mut().context("its output")?.read_u8().await?;
         fs::write(&crontab, "@yearly other\n")?;
-        cluster.nodes[0].signal(Signal::CONT)?;
+        let mut worker =
+            sched_tests::worker::Worker::new(cluster, "web2", &["--labels=host=web2", "--allow-users", &user]);
+        worker.start(cluster)?;
         let said = String::from_utf8(take_over.wait_with_output().await?.stderr)?;
         ensure!(said.contains("has changed meanwhile"), "{said}");
         ensure!(fs::read_to_string(of_system)?.starts_with("# taken over"), "{said}");
@@ -277,7 +277,7 @@ fn invalid_crontab_of_a_user_keeps_its_tasks_and_stops_no_pruning() {
             let line = "import crontab --from cronie --tz UTC --apply --prune";
             run_on_machine(cluster, line).await?.expect_success()?;
             let tasks = cluster.json(&["export"]).await?;
-            let has_both = ["~kept-", program].iter().all(|part| tasks.to_string().contains(part));
+            let has_both = ["~kept", program].iter().all(|part| tasks.to_string().contains(part));
             ensure!(has_both && tasks.as_array().map(Vec::len) == Some(2), "{tasks}");
         }
         Ok(())
