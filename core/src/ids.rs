@@ -70,6 +70,17 @@ impl RunId {
     pub const fn new(task: TaskId, number: u64) -> Self {
         Self { task, number }
     }
+
+    /// Returns the id under which a worker starts an occurrence without the cluster. Its number is the due time in milliseconds since 1970,
+    /// which is far beyond all serial numbers.
+    pub fn provisional(task: TaskId, at: Timestamp) -> Self {
+        Self::new(task, at.as_millis().unsigned_abs())
+    }
+
+    /// Returns the due time in a [provisional](Self::provisional) id.
+    pub fn provisional_time(self) -> Timestamp {
+        Timestamp::from_millis(i64::try_from(self.number).unwrap_or(i64::MAX))
+    }
 }
 
 impl fmt::Display for RunId {
@@ -104,6 +115,14 @@ pub struct AttemptToken {
     pub index: u64,
     /// The position within the entry, from 0.
     pub position: u32,
+}
+
+impl AttemptToken {
+    /// Whether a worker has made this token, for an attempt that it started without the cluster. Such a token has the index 0, which no
+    /// command has, and is unique only on that worker.
+    pub fn is_offline(self) -> bool {
+        self.index == 0 && self.position > 0
+    }
 }
 
 impl fmt::Display for AttemptToken {

@@ -7,8 +7,10 @@ use super::WorkerClock;
 use super::config::OwnerRules;
 use super::detached::{DetachedAttempts, StartTime};
 use super::executors::{Executor, Executors, Outcome};
+use super::local::cron;
 use super::output::{OutputStore, OutputWriter, SecretRedactor};
 use super::stop::{StopCause, StopRequester, StopUrgency};
+use super::survival;
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Job;
 use futures::FutureExt;
@@ -16,7 +18,7 @@ use sched_core::AttemptToken;
 use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::task::trace::TraceContext;
-use sched_proto::action::{Action, secret_names, with_action_summary};
+use sched_proto::action::{Action, CommandAction, secret_names, with_action_summary};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +52,21 @@ impl AttemptRunner {
         let result = self.run_with_start_time(started, &job, stopper).await?;
         self.tracer.record(build_attempt_span(&job, context, parent, &result));
         Some(result)
+    }
+
+    /// If cron or systemd runs the job again, returns the result of an attempt that does not start. An alarm reports the originals that the
+    /// worker watches. For other tasks the run fails, so that someone is told.
+    pub(crate) async fn give_way_to_original(&self, job: &Job, is_watched: bool) -> Option<RunResult> {
+        let Action::Command(CommandAction { replaces: Some(_), .. }) = job.action else { return None };
+        self.check_action_allowed(job).ok()?;
+        let action = job.action.clone();
+        let place = tokio::task::spawn_blocking(move || cron::find_active_original(&action)).await.ok()??;
+        let (reason, now) = (format!("skipped: {place} runs this job again"), self.clock.wall_clock_time());
+        Some(RunResult::new(
+            if is_watched { Verdict::Terminated { reason } } else { Verdict::GiveUp { reason } },
+            now,
+            now,
+        ))
     }
 
     /// Runs or resumes an attempt. `started` is the time at which the attempt began, which may be before the worker's last restart. An
@@ -118,13 +135,21 @@ impl AttemptRunner {
             .verdict
             .or_else(|| Some(outcome.cause.or(stopper.cause())?.verdict()))
             .unwrap_or_else(|| Verdict::Failure { reason: "the executor ended without an answer".to_owned() });
-        let result = RunResult {
+        let mut result = RunResult {
             exit_code: outcome.exit_code,
             output_tail: output.finish().await,
             result: outcome.result,
             usage: outcome.usage,
             ..RunResult::new(verdict, started_at, outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()))
         };
+        cron::apply_rule(job, &mut result, &self.output).await;
+        if let Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } | Verdict::Terminated { reason } =
+            &mut result.verdict
+            && matches!(job.action, Action::Command(_))
+            && survival::is_shutting_down().await
+        {
+            reason.push_str(", while the machine was shutting down");
+        }
         // Truncate the result, because the reason may quote a server's response of any length.
         Some(result.truncate_to_limits())
     }
@@ -208,7 +233,7 @@ fn log_end(job: &Job, result: &RunResult) {
 /// Returns the reason why an attempt failed or was cancelled, or `None` if it succeeded or was snoozed.
 fn failure_reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
-        Verdict::Success | Verdict::Snooze { .. } => None,
+        Verdict::Success | Verdict::Snooze { .. } | Verdict::Terminated { .. } => None,
         Verdict::Failure { reason }
         | Verdict::GiveUp { reason }
         | Verdict::Unfit { reason }

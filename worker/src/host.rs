@@ -9,6 +9,7 @@ use crate::attempt::{AttemptRunner, log_step};
 use crate::detached::AttemptRecord;
 use crate::executors::PodWaitReasons;
 use crate::journal::Journal;
+use crate::local::{self, LocalCopy};
 use crate::output::{OutputStore, ReadError};
 use crate::stop::StopRequester;
 use crate::supervisor_client::{Lease, SupervisorManager};
@@ -18,10 +19,11 @@ use futures::future::{BoxFuture, pending};
 use sched_client::worker::driver::{WorkerHost, output_error_chunk};
 use sched_core::AttemptToken;
 use sched_core::run::{RunResult, Verdict};
-use sched_engine::{Engine, EngineCommand, Event, Record};
+use sched_engine::{AwaitedRecord, Engine, EngineCommand, Event, Record};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker as pb;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -50,6 +52,8 @@ pub(crate) struct LocalAttemptHost {
     waits: watch::Receiver<PodWaitReasons>,
     /// Whether `waits` has to be reported to the leader again.
     is_progress_due: bool,
+    local_copy: watch::Sender<LocalCopy>,
+    active_originals: watch::Sender<String>,
 }
 
 impl LocalAttemptHost {
@@ -68,6 +72,8 @@ impl LocalAttemptHost {
             journal,
             waits: runner.executors.kubernetes.watch_wait_reasons(),
             is_progress_due: false,
+            local_copy: watch::Sender::default(),
+            active_originals: watch::Sender::default(),
             runner: Arc::new(runner),
             supervision,
             cluster,
@@ -81,15 +87,28 @@ impl LocalAttemptHost {
         }
     }
 
+    /// From now on, stores the engine's local tasks in `dir`, and watches their originals.
+    pub(crate) fn keep_local_tasks(&self, dir: PathBuf, engine: &Engine) {
+        self.local_copy.send_replace((self.journal.state().id, engine.local_tasks().clone()));
+        tokio::spawn(local::run(dir, self.local_copy.subscribe(), self.active_originals.clone()));
+    }
+
     /// Starts an attempt. If this worker's version cannot decode the run, the attempt fails with an explanation, so that the run is not
     /// passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         self.started += 1;
         let (runner, stopper) = (self.runner.clone(), StopRequester::new());
         self.stoppers.insert(token, stopper.clone());
+        let task = run.attempt.and_then(|attempt| attempt.run).unwrap_or_default().task;
+        let is_in_copy = self.local_copy.borrow().1.tasks.iter().any(|local| local.task == task);
+        // A new worker gets the runs that have waited for it before it gets its copy.
+        let is_watched = is_in_copy || run.is_local && run.secrets.is_empty();
         self.runs.spawn(async move {
             let result = match job_from_wire(run) {
-                Ok(job) => runner.run(&job, &stopper).await,
+                Ok(job) => match runner.give_way_to_original(&job, is_watched).await {
+                    None => runner.run(&job, &stopper).await,
+                    result => result,
+                },
                 Err(e) => {
                     let reason = format!("this worker's version does not understand the run: {e}");
                     let now = runner.clock.wall_clock_time();
@@ -168,7 +187,17 @@ impl WorkerHost for LocalAttemptHost {
 
     async fn next_event(&mut self) -> Event {
         tokio::select! {
-            event = self.journal.next_event() => event,
+            event = self.journal.next_event() => {
+                // The leader may not record an offline attempt for days. Its open file is not needed once the journal has its end.
+                if let Event::Written(marks, _) = &event {
+                    for mark in marks {
+                        if let AwaitedRecord::Over(token) = *mark && token.is_offline() {
+                            self.clean_up_attempt(token);
+                        }
+                    }
+                }
+                event
+            }
             // Join errors are ignored, because an attempt's tokio task is aborted only when the worker itself ends.
             Some(Ok((token, result))) = self.runs.join_next() => {
                 self.stoppers.remove(&token);
@@ -207,6 +236,11 @@ impl WorkerHost for LocalAttemptHost {
         reports.collect()
     }
 
+    fn machine_status(&self) -> Option<pb::MachineStatus> {
+        let active_originals = self.active_originals.borrow().clone();
+        Some(pb::MachineStatus { local_version: self.local_copy.borrow().1.version, active_originals })
+    }
+
     fn cluster_id(&self) -> String {
         (self.cluster)()
     }
@@ -220,6 +254,9 @@ impl WorkerHost for LocalAttemptHost {
             }
             let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
             supervision.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
+        }
+        if self.local_copy.borrow().1.version != engine.local_tasks().version {
+            self.local_copy.send_replace((self.journal.state().id, engine.local_tasks().clone()));
         }
         let new = WorkerStatus {
             engine: engine.status(),

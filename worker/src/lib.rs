@@ -25,6 +25,7 @@ mod detached;
 pub mod executors;
 mod host;
 pub mod journal;
+mod local;
 mod offload;
 mod orphans;
 pub mod output;
@@ -265,7 +266,10 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         dedicated: options.dedicated,
         temporary: options.temporary,
     };
-    let engine = Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
+    let mut engine = Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
+    if !runner.rules.online_only {
+        engine.enable_offline_starts(local::load(&dir, journal.state().id));
+    }
     let (leave, left) = mpsc::channel(4);
     let (status, watched) = watch::channel(WorkerStatus::default());
     let mut machine = LocalAttemptHost::new(
@@ -277,6 +281,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         left,
         status,
     );
+    machine.keep_local_tasks(dir, &engine);
     let of_handle = supervision.clone();
     let task = tokio::spawn(async move {
         // Kill leftover processes first, so that they are really gone when the worker reports their attempts as ended.

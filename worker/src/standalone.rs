@@ -14,7 +14,7 @@ use crate::{
 use sched_client::{Client, ClientError, Credentials, v1};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +34,9 @@ const FILE_BYTES_MAX: u64 = 1024;
 const READABLE_BY_ALL: u32 = 0o004;
 /// Pause before asking the cluster for its id again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a worker that knows its cluster waits for a node at its start. Its local tasks may be due.
+const KNOWN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a stand-alone worker did not start.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +117,7 @@ impl Folder {
             Some(known) => known,
             None => {
                 let made = format!("{}-{:08x}", hostname(), rand::random::<u32>());
-                write(dir, NAME_FILE, &made).map_err(failed(&path))?;
+                write(dir, NAME_FILE, format!("{made}\n")).map_err(failed(&path))?;
                 made
             }
         };
@@ -137,7 +140,7 @@ impl Folder {
             Some(known) => {
                 Err(StandaloneError::OtherCluster { dir: self.dir.clone(), known, found: cluster.to_owned() })
             }
-            None => write(&self.dir, CLUSTER_FILE, cluster).map_err(failed),
+            None => write(&self.dir, CLUSTER_FILE, format!("{cluster}\n")).map_err(failed),
         }
     }
 }
@@ -156,11 +159,10 @@ fn read(path: &Path) -> io::Result<Option<String>> {
 }
 
 /// Writes a file atomically.
-fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
+pub(crate) fn write(dir: &Path, file: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
     let draft = dir.join(format!("{file}.new"));
-    let mut new = File::create(&draft)?;
-    new.write_all(text.as_bytes())?;
-    new.write_all(b"\n")?;
+    let mut new = File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
+    new.write_all(content.as_ref())?;
     new.sync_all()?;
     fs::rename(&draft, dir.join(file))?;
     File::open(dir)?.sync_all()
@@ -240,7 +242,8 @@ impl StandaloneWorker {
     /// # Errors
     /// Fails if the folder belongs to another cluster, or if the worker cannot be started.
     pub async fn start(self) -> Result<RunningWorker, StandaloneError> {
-        if let Some(cluster) = self.fetch_cluster_id().await {
+        let limit = if self.folder.cluster().is_empty() { Duration::MAX } else { KNOWN_CLUSTER_TIMEOUT };
+        if let Ok(Some(cluster)) = tokio::time::timeout(limit, self.fetch_cluster_id()).await {
             self.folder.bind_to_cluster(&cluster)?;
         }
         let Self { config, folder, credentials, .. } = self;

@@ -33,7 +33,7 @@ fn is_main_process(this: Pid, parent: Option<Pid>, init: &str) -> bool {
 
 /// Whether the machine is shutting down. Runs should not be left running then, because systemd would stop them last, when network and
 /// mounts are already gone.
-async fn is_shutting_down() -> bool {
+pub(crate) async fn is_shutting_down() -> bool {
     if !sd_notify::booted().unwrap_or(false) {
         return false;
     }

@@ -9,6 +9,7 @@
 //! An attempt takes its next step only after the matching journal record is on disk. The worker writes `S` (started) before it starts the
 //! attempt or asks for permission to start it. It writes `X` (ended) or `R` (refused) before it reports the outcome.
 
+use crate::offline::OfflineStarts;
 use crate::record::{AwaitedRecord, Record, RecoveredState};
 use crate::settled::CompletedTokens;
 use crate::stop::{StopCause, StopUrgency};
@@ -16,7 +17,7 @@ use crate::{EngineCommand, outbox};
 use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::workers::lease::{needs_grant, stop_and_kill_timeouts};
-use sched_core::{AttemptToken, RunId};
+use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_proto::convert::worker::{attempt_to_wire, lease_from_wire};
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -76,6 +77,8 @@ pub(crate) struct HeldAttempts {
     /// Attempts that wait for a slot, in the order in which they came.
     waiting: VecDeque<AttemptToken>,
     settled: CompletedTokens,
+    /// The reports of offline attempts. Such an attempt is in `entries` only until it ends, because days of them may wait for the leader.
+    pub(crate) offline: OfflineStarts,
     slots: usize,
     prefetch: usize,
     /// Number of attempts that occupy a slot.
@@ -108,6 +111,7 @@ impl HeldAttempts {
             settled: CompletedTokens::recover(recovered.settled, recovered.forgotten),
             ..Self::default()
         };
+        held.offline.started = recovered.occurrences;
         for record in recovered.open {
             let (run, token, report) = match record {
                 Record::Started { run, token } if recovered.followed.contains_key(&token) => {
@@ -124,7 +128,10 @@ impl HeldAttempts {
                 }
                 Record::Ended { run, token, result } => (run, token, Report::Ended(result)),
                 Record::Refused { run, token, reason } => (run, token, Report::Refused(reason)),
-                Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } => continue,
+                Record::Recorded { .. }
+                | Record::Opening { .. }
+                | Record::Opened { .. }
+                | Record::Occurrence { .. } => continue,
             };
             held.insert(run, token, State::Over { report, written: true });
         }
@@ -166,7 +173,8 @@ impl HeldAttempts {
 
     /// Checks that the attempt `token` belongs to the run `id`. Also returns `true` if this worker does not know the attempt.
     pub(crate) fn token_matches_run(&self, id: RunId, token: AttemptToken) -> bool {
-        let other = self.entries.get(&token).map(|entry| entry.id).filter(|held| *held != id);
+        // The leader knows an offline attempt under the id of the run that has adopted it.
+        let other = self.entries.get(&token).map(|entry| entry.id).filter(|held| *held != id && !token.is_offline());
         if let Some(held) = other {
             tracing::warn!(run = %id, %held, attempt = %token, "message ignored: the attempt belongs to another run");
         }
@@ -178,8 +186,40 @@ impl HeldAttempts {
     }
 
     fn insert(&mut self, id: RunId, token: AttemptToken, state: State) {
-        let told = None;
-        self.entries.insert(token, Entry { id, state, told });
+        match state {
+            State::Over { report, .. } if token.is_offline() => {
+                self.entries.remove(&token);
+                match report {
+                    Report::Ended(result) => self.offline.insert(id, token, Some(result)),
+                    // The leader need not hear of an offline attempt that never started.
+                    Report::Refused(_) => {
+                        self.offline.remove(id);
+                        self.orders.push(EngineCommand::Write(Record::Recorded { token }));
+                    }
+                }
+            }
+            state => {
+                if token.is_offline() {
+                    self.offline.insert(id, token, None);
+                }
+                self.entries.insert(token, Entry { id, state, told: None });
+            }
+        }
+    }
+
+    pub(crate) fn has_free_slot(&self) -> bool {
+        self.busy < self.slots
+    }
+
+    pub(crate) fn is_running_task(&self, task: TaskId) -> bool {
+        self.entries.values().any(|entry| entry.id.task == task && !matches!(entry.state, State::Over { .. }))
+    }
+
+    /// Takes a slot for an offline attempt, which starts as soon as its record is on disk.
+    pub(crate) fn start_offline(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
+        self.busy += 1;
+        self.insert(id, token, State::Coming { run, step: StartPrecondition::Starting });
+        self.orders.push(EngineCommand::Write(Record::Started { run: id, token }));
     }
 
     /// Handles a `Run` message from the leader. The worker starts the attempt that `token` identifies at most once, even if the message is
@@ -192,6 +232,13 @@ impl HeldAttempts {
         }
         if self.settled.contains(token) {
             return;
+        }
+        let at = Timestamp::from_millis(run.scheduled_at_ms);
+        // A cluster that was restored from a backup has forgotten the newest runs.
+        if run.is_local && run.attempt_number == 1 && self.offline.started.get(&id.task) == Some(&at) {
+            let verdict =
+                Verdict::Terminated { reason: "skipped: its worker has already started this occurrence".to_owned() };
+            return self.queue_report(id, token, Report::Ended(Arc::new(RunResult::new(verdict, at, at))));
         }
         let is_full = self.entries.len() >= SESSION_ATTEMPT_TOKENS_MAX
             || self.busy + self.waiting.len() >= 2 * self.slots + self.prefetch;
@@ -237,16 +284,24 @@ impl HeldAttempts {
     /// Gives free slots to waiting attempts, and writes a `Started` record for each of them. Call it only if the worker has recently been
     /// in contact with the leader.
     pub(crate) fn assign_free_slots(&mut self) {
-        while self.busy < self.slots
-            && let Some(token) = self.waiting.pop_front()
+        let mut next = 0;
+        while self.has_free_slot()
+            && let Some(&token) = self.waiting.get(next)
         {
-            if let Some(Entry { id, state, .. }) = self.entries.get_mut(&token)
-                && let State::Coming { step, .. } = state
-            {
+            if let Some(Entry { id, state: State::Coming { run, step }, .. }) = self.entries.get_mut(&token) {
+                let (task, at) = (id.task, Timestamp::from_millis(run.scheduled_at_ms));
+                if self.offline.holds_back(task, at) {
+                    // It needs a grant even if the task has ceased to be local.
+                    run.is_local = true;
+                    next += 1;
+                    continue;
+                }
                 *step = StartPrecondition::Starting;
                 self.busy += 1;
+                self.orders.extend(run.is_local.then_some(EngineCommand::Write(Record::Occurrence { task, at })));
                 self.orders.push(EngineCommand::Write(Record::Started { run: *id, token }));
             }
+            self.waiting.remove(next);
         }
     }
 
@@ -261,9 +316,11 @@ impl HeldAttempts {
         };
         match (&mut entry.state, mark) {
             (State::Coming { run, step }, AwaitedRecord::Started(_)) if *step == StartPrecondition::Starting => {
-                if !has_good_contact {
+                if token.is_offline() {
+                    self.start(token);
+                } else if !has_good_contact {
                     self.refuse(token, NO_CONTACT_REASON);
-                } else if needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
+                } else if run.is_local || needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
                     *step = StartPrecondition::Asking;
                     self.untold.insert(token);
                 } else {
@@ -304,6 +361,9 @@ impl HeldAttempts {
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)
         {
+            if run.is_local {
+                self.offline.mark_started(entry.id.task, Timestamp::from_millis(run.scheduled_at_ms));
+            }
             self.orders.push(EngineCommand::Start(token, run));
         }
     }
@@ -330,10 +390,11 @@ impl HeldAttempts {
     }
 
     /// Handles the end of a running attempt, and frees its slot.
-    pub(crate) fn on_ended(&mut self, token: AttemptToken, result: RunResult) {
+    pub(crate) fn on_ended(&mut self, token: AttemptToken, mut result: RunResult) {
         let Some(&Entry { id, state: State::Running { .. }, .. }) = self.entries.get(&token) else { return };
         self.busy -= 1;
         self.running -= 1;
+        self.offline.limit_output(&mut result);
         if self.disowned {
             self.mark_completed(token);
         } else {
@@ -357,7 +418,7 @@ impl HeldAttempts {
         match self.state(token) {
             Some(State::Over { .. }) => drop(self.untold.insert(token)),
             Some(_) => self.stop_or_refuse(token),
-            None if self.settled.contains(token) => {}
+            None if self.settled.contains(token) || token.is_offline() => {}
             None => self.refuse_unknown(id, token, "killed before it arrived"),
         }
     }
@@ -374,7 +435,7 @@ impl HeldAttempts {
 
     /// Handles the leader's confirmation that an attempt's end is committed. The worker forgets the attempt, but remembers the attempt
     /// token so that the attempt cannot start again.
-    pub(crate) fn on_result_committed(&mut self, token: AttemptToken) {
+    pub(crate) fn on_result_committed(&mut self, id: RunId, token: AttemptToken) {
         match self.state(token) {
             Some(State::Over { .. }) => {
                 self.mark_completed(token);
@@ -385,6 +446,13 @@ impl HeldAttempts {
             // The attempt is still active here, but the leader has already recorded its end. Stop it, because it no longer belongs to this
             // worker.
             Some(_) => self.stop_or_refuse(token),
+            None if token.is_offline() => {
+                self.offline.remove(id);
+                let (task, at) = (id.task, id.provisional_time());
+                self.offline.mark_started(task, at);
+                self.orders
+                    .extend([Record::Occurrence { task, at }, Record::Recorded { token }].map(EngineCommand::Write));
+            }
             None => {}
         }
     }
@@ -472,6 +540,7 @@ impl HeldAttempts {
     /// Gives up all attempts, because they no longer count as this worker's. Running attempts are killed, and no results are reported.
     pub(crate) fn abandon_all_attempts(&mut self) {
         self.disowned = true;
+        self.offline.clear();
         self.stop(StopUrgency::Kill, StopCause::Cancelled);
         let is_over =
             |(token, entry): (&AttemptToken, &Entry)| (!matches!(entry.state, State::Running { .. })).then_some(*token);
@@ -491,7 +560,8 @@ impl HeldAttempts {
     /// is safe, because the leader then sends their `Run` messages again.
     pub(crate) fn attempts_for_hello(&self) -> Vec<pb::Attempt> {
         let is_refused = |entry: &Entry| matches!(entry.state, State::Over { report: Report::Refused(_), .. });
-        let (refused, others): (Vec<_>, Vec<_>) = self.entries.iter().partition(|(_, entry)| is_refused(entry));
+        let (refused, others): (Vec<_>, Vec<_>) =
+            self.entries.iter().filter(|(token, _)| !token.is_offline()).partition(|(_, entry)| is_refused(entry));
         let all = others.into_iter().chain(refused).take(SESSION_ATTEMPT_TOKENS_MAX);
         all.map(|(token, entry)| attempt_to_wire(entry.id, *token)).collect()
     }

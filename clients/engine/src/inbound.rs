@@ -46,6 +46,9 @@ impl Engine {
     }
 
     pub(crate) fn on_message(&mut self, message: pb::ToWorker) {
+        if let Some(tasks) = message.local_tasks {
+            self.held.offline.tasks = tasks.into();
+        }
         if let Some(welcome) = &message.welcome {
             self.on_welcome(welcome);
         }
@@ -61,8 +64,8 @@ impl Engine {
         if let Some(ack) = message.heartbeat_ack {
             self.contact.on_heartbeat_ack(ack.seq);
         }
-        for (_, token) in self.valid_attempts(&message.recorded) {
-            self.held.on_result_committed(token);
+        for (id, token) in self.valid_attempts(&message.recorded) {
+            self.held.on_result_committed(id, token);
         }
         for run in message.runs {
             match attempt_from_wire(run.attempt.as_ref()) {
@@ -71,7 +74,8 @@ impl Engine {
             }
         }
         let has_good_contact = self.has_good_contact();
-        for (_, token) in self.valid_attempts(&message.granted) {
+        for (id, token) in self.valid_attempts(&message.granted) {
+            self.held.offline.on_granted(id);
             self.held.on_granted(token, has_good_contact);
         }
         for (id, token) in self.valid_attempts(&message.kills) {

@@ -10,6 +10,7 @@
 //!
 //! - `held.rs`: the attempts, from the leader's `Run` until their end is recorded
 //! - `inbound.rs`: the leader's messages
+//! - `offline.rs`: starts without the cluster
 //! - `timers.rs`: contact, dialling, heartbeats, repeats, leaving
 //! - `outbox.rs`: messages to the leader
 //!
@@ -20,6 +21,7 @@
 mod contact;
 mod held;
 mod inbound;
+mod offline;
 mod outbox;
 mod record;
 mod settled;

@@ -26,6 +26,7 @@ impl Engine {
         {
             bytes += self.held.add_to_batch(token, now, &mut batch);
         }
+        self.held.offline.add_reports(&mut batch, BATCH_BYTES.saturating_sub(bytes), now);
         // Send the `Goodbye` message only after all reports have been sent.
         if self.held.untold.is_empty() && std::mem::take(&mut self.goodbye) {
             batch.goodbye = Some(pb::Goodbye { reason: "draining".to_owned(), ..pb::Goodbye::default() });

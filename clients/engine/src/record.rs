@@ -4,7 +4,7 @@
 //! engine decides how to store the records.
 
 use sched_core::run::RunResult;
-use sched_core::{AttemptToken, RunId, Timestamp};
+use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,6 +53,13 @@ pub enum Record {
         /// The nonce that the leader accepted.
         number: u64,
     },
+    /// An occurrence of a local task may have started, so neither it nor an earlier one starts offline. It is written before `Started`.
+    Occurrence {
+        /// The task.
+        task: TaskId,
+        /// The due time.
+        at: Timestamp,
+    },
 }
 
 /// Identifies a journal record that must be on disk before the engine continues with the attempt.
@@ -71,7 +78,9 @@ impl Record {
         match self {
             Record::Started { token, .. } => Some(AwaitedRecord::Started(*token)),
             Record::Ended { token, .. } | Record::Refused { token, .. } => Some(AwaitedRecord::Over(*token)),
-            Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } => None,
+            Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } | Record::Occurrence { .. } => {
+                None
+            }
         }
     }
 }
@@ -90,6 +99,8 @@ pub struct RecoveredState {
     /// Attempts that kept running while the worker was down, and that the worker now adopts. The value is the attempt's lease, or `None` if
     /// the attempt keeps running even without contact with the leader.
     pub followed: BTreeMap<AttemptToken, Option<Duration>>,
+    /// The latest [`Record::Occurrence`] of each task.
+    pub occurrences: BTreeMap<TaskId, Timestamp>,
 }
 
 impl RecoveredState {
@@ -101,6 +112,7 @@ impl RecoveredState {
             forgotten: None,
             at: Timestamp::EPOCH,
             followed: BTreeMap::new(),
+            occurrences: BTreeMap::new(),
         }
     }
 }

@@ -155,6 +155,7 @@ impl Worker {
             settled: named("recorded").collect(),
             forgotten: named("forgotten").next(),
             at: Timestamp::EPOCH,
+            occurrences: Default::default(),
             followed: named("follows").map(|token| (token, (!words.contains(&"once")).then(|| lease(words)))).collect(),
         };
         let position = JournalPosition { length: 0, head: [0; 16] };
@@ -337,6 +338,7 @@ fn format_record(record: &Record) -> String {
         },
         Record::Refused { token, .. } => format!("write R{}", token.index),
         Record::Recorded { token } => format!("write recorded {}", token.index),
+        Record::Occurrence { task, .. } => format!("write occurrence of {task}"),
         Record::Opening { .. } | Record::Opened { .. } => unreachable!("written by the journal itself"),
     }
 }

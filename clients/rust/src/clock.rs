@@ -1,7 +1,7 @@
 //! All clocks that this crate reads.
 //!
 //! Leases are measured with the clock that counts the time since boot. Nobody can set that clock, and on Linux it keeps counting while the
-//! machine is suspended. The wall clock is used only for timestamps.
+//! machine is suspended. The wall clock is used for timestamps, and for starts without the cluster.
 
 use sched_core::Timestamp;
 use std::fmt;

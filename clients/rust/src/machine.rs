@@ -19,7 +19,8 @@ pub fn host_name() -> Result<String, String> {
 /// # Errors
 /// Fails if `systemctl` fails. The message contains the command and the first line of its stderr.
 pub fn systemctl(arguments: &[&str]) -> Result<String, String> {
-    let problem = match Command::new("systemctl").args(arguments).env("TZ", "UTC").output() {
+    let problem = match Command::new("systemctl").args(arguments).env("TZ", "UTC").env_remove("NOTIFY_SOCKET").output()
+    {
         Ok(output) if output.status.success() => return Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned(),
         Err(error) => error.to_string(),

@@ -13,6 +13,7 @@ use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::ids::TaskId;
 use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
+use crate::run::reason::{Cause, RunReason};
 use crate::tables::{Key, Table, View, decode_record, read_record};
 use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
@@ -26,6 +27,10 @@ const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
 /// least `GROWTH_INTERVAL_MS_MIN` apart. Without them, a problem opened by a few failures would hide a later mass failure.
 const GROWTH_REPORTS_MIN: u64 = 16;
 const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
+
+/// How long a problem of a local task is not announced if it may only reflect a lack of contact. The worker has usually run the task, and
+/// its report closes the problem.
+const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
 
 /// The kinds of problems, worst first. The discriminants are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -232,11 +237,22 @@ impl Problem {
             && self.reported_at.millis_since(self.announced_at) >= GROWTH_INTERVAL_MS_MIN
     }
 
+    fn awaits_offline_report(&self, now: Timestamp) -> bool {
+        let may_have_run = match &self.report.incident {
+            Incident::Failing { run, .. } => {
+                matches!(run.reason, RunReason::Lost(Cause::LeaseExpired) | RunReason::WorkerAbsent(_))
+            }
+            incident => matches!(incident, Incident::Missed { .. }),
+        };
+        may_have_run && self.receivers.is_empty() && now.millis_since(self.since).abs() < OFFLINE_REPORT_WAIT_MS
+    }
+
     pub(crate) fn due_announcement(&self, view: &impl View, now: Timestamp) -> Result<Announcement, StorageFault> {
         let namespace = &self.id.namespace;
         let mut receivers = match self.report.task {
             None => find_receivers(view, namespace, &[])?,
             Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task))? {
+                Some(status) if status.is_local() && self.awaits_offline_report(now) => Vec::new(),
                 Some(status) => find_receivers(view, namespace, &status.policy.notify)?,
                 None => self.receivers.clone(),
             },

@@ -100,12 +100,14 @@ pub struct RunSummary {
     pub worker: Option<String>,
     /// Duration of the newest attempt.
     pub ran_ms: Option<u64>,
+    /// Exit code of the newest attempt.
+    pub exit_code: Option<i32>,
 }
 
 impl RunSummary {
     pub(crate) fn new(run: &Run, at: Timestamp) -> Self {
         let worker = run.attempts.last().map(|attempt| attempt.worker.clone());
-        Self { state: run.state, reason: run.reason.clone(), at, worker, ran_ms: run.ran_ms }
+        Self { state: run.state, reason: run.reason.clone(), at, worker, ran_ms: run.ran_ms, exit_code: run.exit_code }
     }
 }
 
@@ -142,6 +144,11 @@ impl Report {
             Incident::Missed { range, can_backfill: true } => Some((range.first, range.last)),
             _ => None,
         }
+    }
+
+    /// Whether the report is about a run that has failed although its command succeeded, which usually means that it has printed output.
+    pub(crate) fn is_about_output(&self) -> bool {
+        matches!(&self.incident, Incident::Failing { run, .. } if run.exit_code == Some(0))
     }
 
     /// Converts this report into the report that is sent when its problem closes. If `ending` is `None`, the result repeats the original

@@ -52,6 +52,11 @@ pub(crate) fn job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
     Some(Key::Job(&status.namespace, status.job.as_ref().and(status.queue.as_ref())?, id))
 }
 
+/// Returns a task's key in the index of local tasks.
+pub(crate) fn local_task_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
+    status.needs_local_copy().then_some(Key::LocalTask(id, status.generation))
+}
+
 /// Returns a task's sort time for each list in [`TaskList::ALL`]. An element is `None` if the task is not in that list.
 pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; TaskList::ALL.len()] {
     let ended_as = |state| status.ended_at.filter(|_| status.state == state);
@@ -164,6 +169,11 @@ impl ApplyContext<'_> {
         self.move_key(&expiry(old), &expiry(new));
         let [failed_before, failed] = [old, new].map(|status| failed_in_queue_key(id, status?));
         self.move_key(&failed_before, &failed);
+        let [local_before, local] = [old, new].map(|status| local_task_key(id, status?));
+        if local_before != local {
+            self.move_key(&local_before, &local);
+            self.emit_effect(LeaderHint::LocalTaskChanged);
+        }
         self.move_queue_count(old.and_then(TaskStatus::queue_counter), new.and_then(TaskStatus::queue_counter));
         match new {
             Some(status) if status.has_final_outcome() && status.dependents > 0 => {

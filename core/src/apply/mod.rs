@@ -39,8 +39,8 @@ pub use workers::session::decide_held_attempt_action;
 use workers::{session, worker};
 
 pub(crate) use index::{
-    failed_in_queue_key, job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key,
-    task_list_sort_times,
+    failed_in_queue_key, job_key, local_task_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key,
+    task_index_key, task_list_sort_times,
 };
 
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
@@ -144,6 +144,12 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Due { runs } => due::process_due_runs(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
         Command::AssignSubmitted { session } => assign::assign_run_of_submitted_task(ctx, *session),
+        &Command::Grant { run, token, session, position } if token.is_offline() => {
+            runs::offline::adopt(ctx, &AttemptReport { run, token, session, position }, None)
+        }
+        &Command::Complete { run, token, session, position, ref result } if token.is_offline() => {
+            runs::offline::adopt(ctx, &AttemptReport { run, token, session, position }, Some(result))
+        }
         Command::Grant { run, token, session, position } => assign::grant(ctx, *run, *token, *session, *position),
         &Command::Complete { run, token, session, position, ref result } => {
             complete::complete(ctx, &AttemptReport { run, token, session, position }, result)

@@ -11,8 +11,8 @@ pub use audit::check_audit;
 use crate::access::{AccessToken, ClusterKeyRecord, Namespace, Principal, Provider, Secret};
 use crate::alerts::problem::{Problem, ProblemKind};
 use crate::apply::{
-    failed_in_queue_key, job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key,
-    task_list_sort_times,
+    failed_in_queue_key, job_key, local_task_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key,
+    task_index_key, task_list_sort_times,
 };
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::command::SpoolOp;
@@ -184,6 +184,7 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
             .chain(task_expiry_key(*id, status))
             .chain(failed_in_queue_key(*id, status))
             .chain(job_key(*id, status))
+            .chain(local_task_key(*id, status))
         {
             expect(key, format!("task {id}"));
         }

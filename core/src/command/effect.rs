@@ -106,6 +106,8 @@ pub enum LeaderHint {
         /// Scheduled time of the upstream occurrence that the runs wait for. `None` means all occurrences.
         at: Option<Timestamp>,
     },
+    /// The workers of a local task need a new copy of it.
+    LocalTaskChanged,
     /// A notification waits to be sent.
     WakeNotifier,
     /// A session ended.

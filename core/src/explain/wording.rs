@@ -68,6 +68,7 @@ impl Display for RunReason {
             ChildrenEnded(children, _) => children.fmt(f),
             WorkerAbsent(absence) if absence.skips_child => write!(f, "skipped: {absence}"),
             WorkerAbsent(absence) => absence.fmt(f),
+            Terminated(message) => message.fmt(f),
             Overlap(run) => {
                 write!(f, "skipped: run {run} has not ended on this worker, and the overlap policy is skip")
             }

@@ -186,6 +186,7 @@ impl RunResult {
             self.result = Vec::new();
         }
         if let Verdict::Failure { reason }
+        | Verdict::Terminated { reason }
         | Verdict::GiveUp { reason }
         | Verdict::Unfit { reason }
         | Verdict::Retry { reason, .. }
@@ -262,6 +263,11 @@ pub enum Verdict {
     Retry {
         /// Delay, in milliseconds.
         delay_ms: u64,
+        /// Explanation for operators.
+        reason: String,
+    },
+    /// Neither success nor failure: the worker has skipped the occurrence, or has ended a job of cron that had nothing to report.
+    Terminated {
         /// Explanation for operators.
         reason: String,
     },
@@ -467,6 +473,11 @@ impl Run {
         let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
         let has_only_limit = self.policy.group.is_some() && self.policy.rate.is_none();
         is_selective && has_only_limit && self.child.is_none() && !self.is_parent()
+    }
+
+    /// Whether a worker has started the newest attempt without the cluster.
+    pub fn has_started_offline(&self) -> bool {
+        self.attempts.last().is_some_and(|last| last.token.is_offline())
     }
 
     /// Returns the upstream run.

@@ -70,6 +70,8 @@ pub enum RunReason {
     WorkerAbsent(WorkerAbsence),
     /// The child run was skipped, because an earlier child run on the same worker has not ended. The value is the id of the earlier run.
     Overlap(RunId),
+    /// The worker has skipped or ended the run without a failure, with this message.
+    Terminated(String),
 }
 
 /// Why a run gets another attempt.

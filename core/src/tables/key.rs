@@ -167,6 +167,8 @@ define_keys! {
     WorkerChild(worker: &'a str, run: RunId) in Running = 6;
     /// A ready run that uses group capacity, and that only some workers can take.
     Selective(run: RunId) in Running = 27;
+    /// A task of which workers need a [local copy](crate::task::TaskStatus::is_local).
+    LocalTask(task: TaskId, generation: u64) in Running = 28;
 
     /// An ended run in the index of finished runs or of failed runs, sorted by due time. The key's last part is the run's end time.
     Ended(outcome: RunOutcome, due: Timestamp, run: RunId, ended: Timestamp) in Ended = 1;

@@ -6,6 +6,7 @@
 
 mod action;
 mod compile;
+mod local;
 mod notify;
 mod params;
 mod placement;
@@ -18,10 +19,12 @@ mod value;
 
 pub use action::{EncodedAction, ExecutionLocation};
 pub use compile::{catch_panic, compile_schedule};
+pub use local::HOST_LABEL;
 pub use notify::{NotifyRule, NotifyTarget, check_address, signing_secrets};
 pub use params::{ParamSpec, ParamSpecs, with_param_defaults};
 pub use placement::{ConcurrencyGroup, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
+pub(crate) use recent::FLAPPING_GAP_MS_MAX;
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
 pub use status::{CurrentRun, Pause, RetentionCursor};
 
@@ -426,4 +429,7 @@ pub struct TaskStatus {
     pub is_needed: bool,
     /// Releases and calls, if the task is a job.
     pub job: Option<Box<JobStatus>>,
+    /// For each worker's journal, the latest occurrence that it has reported as started without the cluster. A worker reports in order, so
+    /// a report up to this time is a repeated one.
+    pub reported_offline: BTreeMap<u128, Timestamp>,
 }

@@ -85,9 +85,25 @@ pub struct RecentActivity {
     pub health_run: u64,
     /// Usual duration of successful runs, as a moving average in milliseconds.
     pub usual_ms: Option<u64>,
+    /// Whether the task's problem has stayed open after a success, because the task fails again and again.
+    pub is_flapping: bool,
 }
 
+/// Failures that are further apart than this are separate problems, so a daily task never counts as flapping.
+pub(crate) const FLAPPING_GAP_MS_MAX: i64 = 6 * 3_600_000;
+
 impl RecentActivity {
+    /// Whether a task that has just succeeded is likely to fail again. That holds from its second recovery within the kept outcomes, until
+    /// none of them is a failure.
+    pub(crate) fn is_likely_to_fail_again(&self, now: Timestamp) -> bool {
+        use OccurrenceOutcome::{Failed, Finished};
+        let mut outcomes: Vec<_> =
+            self.strip.outcomes().filter(|outcome| matches!(outcome, Failed | Finished)).collect();
+        outcomes.dedup();
+        let streaks = outcomes.into_iter().filter(|outcome| *outcome == Failed).count();
+        streaks + usize::from(self.is_flapping) > 1 && self.failed_at > Some(now.plus_millis(-FLAPPING_GAP_MS_MAX))
+    }
+
     /// Records the end of a run.
     pub(crate) fn record_run_end(&mut self, state: RunState, ran_ms: Option<u64>, now: Timestamp) {
         match state {

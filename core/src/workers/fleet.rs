@@ -71,6 +71,16 @@ pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFaul
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>, StorageFault> {
+    let demands = WorkerRequirements::from_run(parent);
+    let suitable = known_workers(view)?.into_iter().filter(|session| demands.allows_session(session));
+    Ok(suitable.map(|session| session.worker).take(limits::CHILDREN_MAX + 1).collect())
+}
+
+/// Returns the newest session of each worker that is present or remembered.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn known_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
     let mut known: Vec<Session> = absent_workers(view)?.into_iter().map(|absent| absent.session).collect();
     for (key, session) in keys::Session::prefix().records::<Session>(view, WORKERS_READ_MAX)? {
         let newest: Option<SessionId> = read_record(view, &Key::Worker(&session.worker))?;
@@ -78,7 +88,5 @@ pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>
             known.push(session);
         }
     }
-    let demands = WorkerRequirements::from_run(parent);
-    let suitable = known.into_iter().filter(|session| demands.allows_session(session));
-    Ok(suitable.map(|session| session.worker).take(limits::CHILDREN_MAX + 1).collect())
+    Ok(known)
 }

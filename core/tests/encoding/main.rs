@@ -127,6 +127,7 @@ fn bounds() -> Bounds {
 
 fn status() -> TaskStatus {
     TaskStatus {
+        reported_offline: [(7, t(3))].into(),
         state: TaskState::Running,
         generation: 9,
         kind: ScheduleKind::Periodic,
@@ -179,6 +180,7 @@ fn recent_activity() -> RecentActivity {
     let mut strip = OutcomeHistory::default();
     OccurrenceOutcome::ALL.into_iter().for_each(|mark| strip.push(mark));
     RecentActivity {
+        is_flapping: true,
         strip,
         finished_at: Some(t(1)),
         failed_at: Some(t(2)),

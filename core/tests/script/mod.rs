@@ -473,6 +473,7 @@ impl ScriptRunner {
             }
             "unfit" => Verdict::Unfit { reason: "unknown argument".into() },
             "retry" => Verdict::Retry { delay_ms: 7, reason: "busy".into() },
+            "terminated" => Verdict::Terminated { reason: "killed: the worker is stopping".into() },
             "give-up" => Verdict::GiveUp { reason: "no such order".into() },
             "vanished" => Verdict::Unknown { reason: "it is not there".into() },
             "unknown" => Verdict::Lost { reason: "its worker was restarted while it ran".into() },

@@ -92,6 +92,7 @@ pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
         LeaderHint::Heartbeat { run, ended: true } => format!("heartbeat of {run} ends"),
         LeaderHint::OccurrencesMissed { task, line } => format!("missed {task} line {line}"),
         LeaderHint::WakeNotifier => "notify".into(),
+        LeaderHint::LocalTaskChanged => "local".into(),
         LeaderHint::WakeSweeper => "sweep".into(),
         LeaderHint::Recall { run, token, session } => format!("recall {run} {token} on {session}"),
         LeaderHint::WakeDrain => "drain".into(),

@@ -306,10 +306,13 @@ impl Reader {
         let term = self.api.leadership.term().ok_or(OutputError::Unreachable)?;
         let link = session.and_then(|id| term.registry.session_link(id)).ok_or(OutputError::Unreachable)?;
         let wait = if wait { NEW_OUTPUT_WAIT_TIMEOUT } else { Duration::ZERO };
+        let is_offline = find_attempt(run, attempt).is_some_and(|attempt| attempt.token.is_offline());
+        let (id, attempt_number) =
+            if is_offline { (RunId::provisional(run.id.task, run.scheduled_at), 1) } else { (self.id, attempt) };
         let request = OutputRequest {
             request: 0,
-            run: Some(to_wire::run_id(self.id)),
-            attempt_number: attempt,
+            run: Some(to_wire::run_id(id)),
+            attempt_number,
             offset,
             limit: u32::try_from(LOGS_CHUNK_BYTES_MAX).unwrap_or(u32::MAX),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),

@@ -173,8 +173,9 @@ pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
             let mut lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
             let warnings = warnings::for_task(api, &view, id).or_stop();
             lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
-            let live = task_and_status(&view, id)?.1.live;
-            let shown = live.iter().take(EXPLAINED_RUNS_MAX);
+            let (task, status) = task_and_status(&view, id)?;
+            lines.extend(crate::leader::workers::local_tasks::explain(&view, &task.spec, &status));
+            let shown = status.live.iter().take(EXPLAINED_RUNS_MAX);
             (lines, shown.map(|number| RunId::new(id, *number)).collect())
         }
         Some(explain_request::Subject::Run(run)) => {

@@ -34,6 +34,7 @@ pub(crate) enum FindingKind {
     ReplicasDiffer,
     CalendarSource,
     RequestKeys,
+    ActiveOriginals,
 }
 
 /// Where a finding is reported. Each level also includes the levels listed before it.
@@ -85,6 +86,8 @@ impl FindingKind {
             Self::ZoneData => ("zones", "zones", Warning, Check),
             Self::ReplicasDiffer => ("replicas", "cluster", Error, Alarm(Duration::ZERO)),
             Self::CalendarSource => ("calendar", "calendars", Warning, Alarm(Duration::ZERO)),
+            // The grace period covers an undo, which switches an original on a moment before the worker hears of the dequeue.
+            Self::ActiveOriginals => ("originals", "workers", Error, Alarm(Duration::from_secs(10))),
             Self::RequestKeys => ("request_keys", "cluster", Error, Alarm(Duration::ZERO)),
         };
         KindRules { name, area, severity, reach }

@@ -45,6 +45,12 @@ pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
         health.map_or_else(|| node.to_string(), MemberHealth::name)
     }));
     examine_namespaces(snapshot, &mut found);
+    for (worker, places) in snapshot.active_originals.iter().take(FINDINGS_PER_KIND_MAX) {
+        let text =
+            format!("jobs that were taken over on {worker} are active again in {places}, so their tasks are skipped");
+        let advice = "remove them from your configuration management, and repeat `schedcli import … --take-over` there; or dequeue the tasks";
+        found.push(Finding { subject: worker.clone(), ..Finding::new(ActiveOriginals, text, advice) });
+    }
     found
 }
 

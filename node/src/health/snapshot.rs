@@ -32,6 +32,8 @@ pub(crate) struct Snapshot {
     /// Request keys in use, by namespace.
     pub(crate) request_keys: Vec<(String, u64)>,
     pub(crate) request_keys_max: u64,
+    /// Names of workers, each with the crontabs and timers that run one of its tasks again.
+    pub(crate) active_originals: Vec<(String, String)>,
 }
 
 /// The health of one cluster member. A follower knows only its own health, while the leader knows the health of all members.

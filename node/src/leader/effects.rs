@@ -84,11 +84,12 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             LeaderHint::LineAdvanced(line) => drop(term.advanced_lines.lock().insert(*line)),
             LeaderHint::SessionEnded { session } => term.registry.remove(*session, "the session was closed"),
             LeaderHint::WakeNotifier => term.notify.notify_one(),
+            LeaderHint::LocalTaskChanged | LeaderHint::AccessChanged | LeaderHint::WorkerDrained { .. } => {
+                term.local_tasks.notify_one()
+            }
             // Handled by watchers, `dispatcher`, `events`, `monitor_pings` and `traces`.
-            LeaderHint::AccessChanged
-            | LeaderHint::RunReady(_)
+            LeaderHint::RunReady(_)
             | LeaderHint::AttemptEnded { .. }
-            | LeaderHint::WorkerDrained { .. }
             | LeaderHint::RunChanged { .. }
             | LeaderHint::TaskChanged { .. }
             | LeaderHint::Heartbeat { .. }

@@ -40,7 +40,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use workers::registry::WorkerRegistry;
-use workers::{leases, polls, reports};
+use workers::{leases, local_tasks, polls, reports};
 
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,6 +64,7 @@ pub(crate) struct LeaderTerm {
     drain: Notify,
     expand: Notify,
     sweep: Notify,
+    local_tasks: Notify,
     releaser: releaser::ReleaserWaker,
     notify: Notify,
     reports: reports::Queue,
@@ -204,6 +205,7 @@ impl LeaderJobs {
             drain: Notify::new(),
             expand: Notify::new(),
             sweep: Notify::new(),
+            local_tasks: Notify::new(),
             releaser: releaser::ReleaserWaker::default(),
             notify: Notify::new(),
             reports,
@@ -235,6 +237,7 @@ impl LeaderJobs {
         tasks.spawn(leases::expire_sessions(term.clone()));
         tasks.spawn(janitor::run(shared.clone()));
         tasks.spawn(janitor::limit_calls(term.clone()));
+        tasks.spawn(local_tasks::run(term.clone()));
         tasks.spawn(sweeper::run(term.clone()));
         tasks.spawn(minute_tick::run(shared.clone()));
         tasks.spawn(keys::run(term.clone()));

@@ -458,6 +458,8 @@ fn run_state_reason(run: &Run, state: RunState) -> String {
     match (state, &run.policy.group) {
         (RunState::Pending(Needing { .. }), _) => "waiting for the runs that it needs".to_owned(),
         (RunState::Pending(Successor), _) => "waiting for an earlier call with the same key".to_owned(),
+        _ if run.has_started_offline() && run.reason == RunReason::None => "started without the cluster".to_owned(),
+        _ if run.has_started_offline() => format!("{} (started without the cluster)", run.reason),
         _ if run.reason != RunReason::None => run.reason.to_string(),
         (RunState::Expanded, _) => run.children.unwrap_or_default().to_string(),
         (RunState::Pending(Ready), _) if !wanted.is_empty() => format!("waiting for a worker{wanted}"),

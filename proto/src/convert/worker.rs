@@ -181,6 +181,7 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         traceparent: traceparent(job.trace),
         worker: job.worker.clone().unwrap_or_default(),
         may_overlap: false,
+        is_local: false,
         headers: Default::default(),
     }
 }
@@ -249,6 +250,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         Verdict::Success => (pb::Verdict::Success, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
         Verdict::Retry { delay_ms, reason } => (pb::Verdict::Failure, reason.as_str(), *delay_ms),
+        Verdict::Terminated { reason } => (pb::Verdict::Terminated, reason.as_str(), 0),
         Verdict::GiveUp { reason } => (pb::Verdict::GiveUp, reason.as_str(), 0),
         Verdict::Unfit { reason } => (pb::Verdict::Unfit, reason.as_str(), 0),
         Verdict::Snooze { delay_ms, reason } => (pb::Verdict::Snooze, reason.as_str(), *delay_ms),
@@ -283,6 +285,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
             Verdict::Retry { delay_ms: result.delay_ms, reason: result.reason }
         }
         pb::Verdict::Failure => Verdict::Failure { reason: result.reason },
+        pb::Verdict::Terminated => Verdict::Terminated { reason: result.reason },
         pb::Verdict::GiveUp => Verdict::GiveUp { reason: result.reason },
         pb::Verdict::Unfit => Verdict::Unfit { reason: result.reason },
         pb::Verdict::Snooze => Verdict::Snooze { delay_ms: result.delay_ms, reason: result.reason },

@@ -6,4 +6,5 @@ mod escapees;
 mod folders;
 mod jobs;
 mod lifecycle;
+mod local;
 mod restarts;

@@ -37,6 +37,10 @@ crate::define_settings! {
         #[arg(long, env = "SCHED_ALLOW_USERS", value_name = "NAME,…", value_delimiter = ',')]
         pub allow_users: Option<Vec<String>>,
 
+        /// Whether the worker starts nothing while it has no contact with the cluster, not even its local tasks. Default: false.
+        #[arg(long, env = "SCHED_ONLINE_ONLY", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+        pub online_only: Option<bool>,
+
         /// Container engine for tasks: the socket of Docker or Podman, `auto` to detect the engine, or `none`. Access to the socket amounts
         /// to root access to this machine, but tasks get only what `container_paths` and `container_privileges` allow. Default: `none`, or
         /// `auto` if the cluster can only be reached from this machine and the worker does not run as root.

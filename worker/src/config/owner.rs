@@ -70,6 +70,8 @@ pub struct OwnerRules {
     /// Users that commands may ask to run as.
     #[serde(serialize_with = "serialize_allow_list")]
     pub allow_users: AllowList,
+    /// Whether local tasks need contact with the cluster, as all others do.
+    pub online_only: bool,
     /// The engine that runs containers. This field and the following fields are `None` if the owner did not set them. Their defaults depend
     /// on the cluster, and `OwnerRules::with_cluster_defaults` fills them in.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -112,6 +114,7 @@ impl OwnerRules {
             container_paths,
             container_privileges,
             kubernetes: settings.kubernetes.map(parse_allow_list),
+            online_only: settings.online_only.unwrap_or(false),
             allow_users: settings.allow_users.map_or(AllowList::ANY, parse_allow_list),
             allow_actions,
         })

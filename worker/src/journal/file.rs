@@ -150,7 +150,7 @@ fn write_new(
         length: position.length,
         head: position.head,
         forgotten: book.forgotten,
-        // The number of blocks fits into a `u32`, because the journal holds at most 10,000 attempts, and each block holds many attempts.
+        // The number of blocks fits into a `u32`, because the number of attempts is bounded, and each block holds many attempts.
         carried: u32::try_from(carried.len()).unwrap_or(u32::MAX),
     });
     let mut bytes = 0;

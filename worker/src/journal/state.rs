@@ -1,13 +1,18 @@
 //! The state that results from applying all records of a journal.
 
 use sched_core::limits::SESSION_OPENINGS_MAX;
-use sched_core::{AttemptToken, Timestamp};
+use sched_core::{AttemptToken, TaskId, Timestamp};
 use sched_engine::{Record, RecoveredState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of attempt tokens that are remembered after the leader has committed the attempts' ends. Beyond this number, the lowest
 /// tokens are dropped.
 const COMPLETED_TOKENS_MAX: usize = 4096;
+
+/// Once the journal knows the occurrences of more tasks than this, it forgets those older than `OCCURRENCE_AGE_MS_MAX`. No stored due time
+/// is that old.
+const OCCURRENCES_KEPT_MIN: usize = 4096;
+const OCCURRENCE_AGE_MS_MAX: i64 = 8 * 24 * 3_600_000;
 
 /// The attempts that a journal knows. An attempt is *recorded* once the leader has committed its end.
 #[derive(Debug, Default)]
@@ -21,6 +26,8 @@ pub struct JournalState {
     /// Each request to open a session carries a nonce. This list holds the nonce of the last request that a leader accepted, and the nonces
     /// of all later requests.
     pub openings: Vec<u64>,
+    /// The latest occurrence of each local task that may have started.
+    pub occurrences: BTreeMap<TaskId, Timestamp>,
 }
 
 impl JournalState {
@@ -35,6 +42,13 @@ impl JournalState {
                 self.settled.insert(*token);
                 if self.settled.len() > COMPLETED_TOKENS_MAX {
                     self.forgotten = self.forgotten.max(self.settled.pop_first());
+                }
+            }
+            &Record::Occurrence { task, at } => {
+                let latest = self.occurrences.entry(task).or_insert(at);
+                *latest = at.max(*latest);
+                if self.occurrences.len() > OCCURRENCES_KEPT_MIN {
+                    self.occurrences.retain(|_, other| at.millis_since(*other) < OCCURRENCE_AGE_MS_MAX);
                 }
             }
             Record::Opening { number } => {
@@ -59,6 +73,7 @@ impl JournalState {
             forgotten: self.forgotten,
             at,
             followed: BTreeMap::new(),
+            occurrences: self.occurrences.clone(),
         }
     }
 
@@ -66,6 +81,7 @@ impl JournalState {
     pub(super) fn records_to_carry_over(&self) -> impl Iterator<Item = Record> + '_ {
         let settled = self.settled.iter().map(|token| Record::Recorded { token: *token });
         let openings = self.openings.iter().map(|number| Record::Opening { number: *number });
-        self.open.values().cloned().chain(settled).chain(openings)
+        let occurrences = self.occurrences.iter().map(|(&task, &at)| Record::Occurrence { task, at });
+        self.open.values().cloned().chain(settled).chain(openings).chain(occurrences)
     }
 }

@@ -272,7 +272,8 @@ impl SupervisorManager {
     ) -> io::Result<SupervisedProcess> {
         let inner = &*self.0;
         let mut renewals = inner.lease.subscribe();
-        let session = *renewals.borrow_and_update();
+        // A supervisor starts nothing under a lease that was not renewed, and an offline attempt has no session.
+        let session = renewals.borrow_and_update().filter(|_| !job.token.is_offline());
         let leaf = self.run_cgroup(job);
         let secrets = job.secrets.values().map(<[u8]>::to_vec);
         let spec = ProcessSpec {

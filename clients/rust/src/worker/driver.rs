@@ -47,6 +47,11 @@ pub trait WorkerHost: Send {
         String::new()
     }
 
+    /// Returns the status that goes with each heartbeat. The leader sends local tasks only to a worker that has one.
+    fn machine_status(&self) -> Option<pb::MachineStatus> {
+        None
+    }
+
     /// Lets the host inspect the engine after each step.
     fn observe_engine(&mut self, _engine: &Engine) {}
 }
@@ -62,6 +67,7 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
             _ => Vec::new(),
         };
         engine.handle(event, clock.time_since_boot());
+        engine.start_due_tasks(clock.wall_clock_time());
         execute_commands(&mut engine, dial, host, &mut stream, &mut output);
         // Handle all events that are ready now, so that their reports share one message.
         let mut gathered = 0;
@@ -140,6 +146,7 @@ fn send_pending_messages(
             Err(e) => return matches!(e, mpsc::error::TrySendError::Full(())),
         };
         let mut message = engine.next_message(clock.time_since_boot()).unwrap_or_default();
+        message.machine = message.heartbeat.and_then(|_| host.machine_status());
         message.progress = host.progress();
         message.output = output.take();
         if message == pb::FromWorker::default() {

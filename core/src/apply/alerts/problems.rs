@@ -12,7 +12,7 @@ use crate::ids::TaskId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
-use crate::task::{ScheduleKind, TaskState, TaskStatus};
+use crate::task::{FLAPPING_GAP_MS_MAX, ScheduleKind, TaskState, TaskStatus};
 
 /// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX` are dropped, and the leader proposes
 /// them again.
@@ -72,9 +72,16 @@ impl ApplyContext<'_> {
         let recent = &mut status.recent;
         let is_counted = std::mem::replace(&mut recent.health_run, run.id.number) == run.id.number;
         if run.state == RunState::Finished {
-            if std::mem::take(&mut recent.failures) > 0 {
+            if std::mem::take(&mut recent.failures) > 0 || recent.is_flapping {
                 let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
-                self.close_problem(&id, Incident::Recovered(RunSummary::new(run, self.now())))?;
+                // An operator who starts or retries a run has usually mended the cause.
+                let is_by_hand = matches!(run.origin, RunOrigin::Manual(_)) || run.tries_before.is_some();
+                let stays = !is_by_hand && recent.is_likely_to_fail_again(self.now());
+                recent.failing_since = Problem::read(&self.staged, &id)?.filter(|_| stays).map(|problem| problem.since);
+                recent.is_flapping = recent.failing_since.is_some();
+                if !stays {
+                    self.close_problem(&id, Incident::Recovered(RunSummary::new(run, self.now())))?;
+                }
             }
             return Ok(());
         }
@@ -84,13 +91,30 @@ impl ApplyContext<'_> {
         if recent.failures < status.policy.alert_after && status.kind != ScheduleKind::OneShot {
             return Ok(());
         }
+        // A parent has neither worker nor output, so its report shows those of a child.
+        let child = self.first_failed_child(run)?;
+        let shown = child.as_ref().unwrap_or(run);
+        let reason =
+            if run.children.is_some_and(|children| children.failed > 1) { &run.reason } else { &shown.reason }.clone();
         let incident = Incident::Failing {
-            run: RunSummary::new(run, self.now()),
+            run: RunSummary { worker: shown.worker().map(str::to_owned), reason, ..RunSummary::new(run, self.now()) },
             failures: recent.failures,
             last_success: recent.finished_at,
         };
-        let report = Report::for_run(&self.staged, run, incident)?;
+        let report = Report::for_run(&self.staged, run, incident)?.with_output(&shown.output_tail);
         self.open_task_problem(ProblemKind::Failing, run.id.task, status, report)
+    }
+
+    /// Closes a task's problem if its only cause is that `run` was LOST, and the run has turned out not to have failed. The caller must
+    /// store `status`.
+    pub(crate) fn withdraw_loss(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        let recent = &mut status.recent;
+        if !run.state.is_lost() || (recent.failures, recent.health_run, recent.is_flapping) != (1, run.id.number, false)
+        {
+            return Ok(());
+        }
+        (recent.failures, recent.failing_since) = (0, None);
+        self.close_problem(&ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task), Incident::RunsAgain)
     }
 
     /// Opens a problem for a task that has missed occurrences unintentionally.
@@ -129,7 +153,7 @@ impl ApplyContext<'_> {
 
     /// Closes the problems of a task that is dequeued or deleted.
     pub(crate) fn close_task_problems(&mut self, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
-        if status.recent.failures > 0 || status.recent.missed_at.is_some() {
+        if status.recent.failures > 0 || status.recent.is_flapping || status.recent.missed_at.is_some() {
             for kind in [ProblemKind::Failing, ProblemKind::Missed] {
                 self.close_problem(&ProblemId::new(kind, &status.namespace, task), Incident::TaskRemoved)?;
             }
@@ -168,9 +192,20 @@ impl ApplyContext<'_> {
             return self.announce_problem(Problem::new(id, report(1), self.now()));
         };
         problem.reports += 1;
-        problem.report = report(problem.reports);
+        let new = report(problem.reports);
+        // A job that always prints has its problem open, which must not hide a real failure. That failure is announced, and then stays in
+        // the report for a while, so that the next one is not announced again.
+        let (was_output, is_output) = (problem.report.is_about_output(), new.is_about_output());
+        if is_output && !was_output && self.now().millis_since(problem.reported_at).abs() < FLAPPING_GAP_MS_MAX {
+            return Ok(());
+        }
+        problem.report = new;
         problem.reported_at = self.now();
-        if problem.has_doubled() {
+        let is_worse = was_output && !is_output;
+        if is_worse {
+            problem.receivers.clear();
+        }
+        if is_worse || problem.has_doubled() {
             return self.announce_problem(problem);
         }
         self.put(&id.key(), &problem);

@@ -130,6 +130,28 @@ impl ApplyContext<'_> {
         self.settle_parent(status, id)
     }
 
+    /// Gives a new parent a single child, which is ready whatever the policies say, and returns the child.
+    pub(crate) fn create_only_child(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+        worker: &str,
+    ) -> Result<Run, StorageFault> {
+        status.runs_created += 1;
+        let children = Some(Children { first: status.runs_created, total: 1, ..Children::default() });
+        self.update_run(old, &Run { state: RunState::Expanded, children, needs: Vec::new(), ..old.clone() })?;
+        let child = new_child(status, old, status.runs_created, worker);
+        self.set_run(child.id, None, Some(&child))?;
+        Ok(child)
+    }
+
+    /// Returns the first failed child of a parent.
+    pub(crate) fn first_failed_child(&self, parent: &Run) -> Result<Option<Run>, StorageFault> {
+        let numbers = parent.children.unwrap_or_default().numbers();
+        let mut children = numbers.map(|number| self.listed_run(RunId::new(parent.id.task, number)));
+        children.find(|child| !child.as_ref().is_ok_and(|child| child.state != RunState::Failed)).transpose()
+    }
+
     /// Stores a new or retried child run. If the task has other child runs on the same worker, this method applies the overlap policy.
     fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
         let is_occurrence = old.is_none() && !run.origin.is_sequential();

@@ -249,6 +249,12 @@ impl EndingAttempt<'_, '_> {
             (Verdict::Failure { reason }, _) => self.fail_try(reported(reason), None),
             (Verdict::Retry { delay_ms, reason }, _) => self.fail_try(reported(reason), Some(*delay_ms)),
             (Verdict::Unfit { reason }, _) => self.pass_to_other_release(session, truncate_reason(reason).to_owned()),
+            (Verdict::Terminated { reason }, _) => {
+                self.end(AttemptEnd::Cancelled);
+                self.ctx.withdraw_loss(self.status, self.old)?;
+                self.new.child.iter_mut().for_each(|child| child.is_skipped = true);
+                self.end_run(RunState::Terminated, RunReason::Terminated(truncate_reason(reason).to_owned()))
+            }
             (Verdict::GiveUp { reason }, _) => {
                 self.end(AttemptEnd::Failure);
                 self.fail_run(RunReason::Failed(reported(reason)))

@@ -7,6 +7,7 @@ pub(crate) mod children;
 pub(crate) mod complete;
 pub(crate) mod due;
 pub(crate) mod group;
+pub(crate) mod offline;
 pub(crate) mod overlap;
 pub(crate) mod queue;
 pub(crate) mod rate;

@@ -1,6 +1,8 @@
 //! Handles `Fire`. In one atomic step, it creates runs for due occurrences, records missed or skipped occurrences in the ledger, and
 //! advances the task's next run time (its cursor).
 
+use crate::alerts::problem::{ProblemId, ProblemKind};
+use crate::alerts::report::Incident;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
 use crate::command::{FireItem, Reply};
@@ -127,6 +129,13 @@ fn fire_task(
         let is_spared = is_held_up || new.origin.yields();
         status.held_up_at = status.held_up_at.filter(|_| is_spared);
         if let Some(reason) = reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared, unserved) {
+            // A task whose run never ends gets no new run that could close this problem.
+            if matches!(reason, NoRunReason::Overlap(_))
+                && status.recent.missed_at.is_some_and(|at| at != ctx.now())
+                && !status.is_orphan
+            {
+                ctx.close_problem(&ProblemId::new(ProblemKind::Missed, &status.namespace, id), Incident::RunsAgain)?;
+            }
             ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
             ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
             continue;

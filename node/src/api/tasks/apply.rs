@@ -52,10 +52,17 @@ pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
         if call.dry_run {
             return dry_run(api, plan, now).await;
         }
-        let is_created = plan.result == ApplyResult::Created;
+        let (is_created, before) = (plan.result == ApplyResult::Created, api.replica.view());
         let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
-            Ok(reply) => return build_apply_reply(api, &reply, is_created, plan.changed).await,
+            Ok(reply) => {
+                let mut reply = build_apply_reply(api, &reply, is_created, plan.changed).await?;
+                let changed = reply.task.as_ref().filter(|_| !reply.changed.is_empty());
+                reply
+                    .warnings
+                    .extend(changed.and_then(|task| warnings::check_local_copies(&api.leadership, &before, task.id)));
+                return Ok(reply);
+            }
             // Another request changed the task concurrently, so compute the plan again.
             Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
             Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}

@@ -50,7 +50,14 @@ pub(crate) fn key_reused_error() -> ApiError {
 pub(crate) async fn dequeue(api: &CallerApi, mut call: DequeueRequest) -> Result<TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    task_reply(&context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
+    stopped_task_reply(api, &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
+}
+
+/// Builds the reply for a task that was paused or dequeued. Neither changes which workers have a copy of it.
+fn stopped_task_reply(api: &CallerApi, reply: &Reply) -> Result<TaskReply, ApiError> {
+    let mut reply = task_reply(reply)?;
+    reply.warnings.extend(warnings::check_local_copies(&api.leadership, &api.replica.view(), reply.id));
+    Ok(reply)
 }
 
 pub(crate) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
@@ -142,7 +149,7 @@ pub(crate) async fn pause(api: &CallerApi, mut call: PauseRequest) -> Result<Tas
     validate::validate_text("note", &call.note)?;
     let note = call.note;
     let reply = context.propose(api, Command::Pause { task, until, note }).await?;
-    Ok(complete_task_reply(api, task_reply(&reply)?).await)
+    Ok(complete_task_reply(api, stopped_task_reply(api, &reply)?).await)
 }
 
 pub(crate) async fn shut_down_scheduler(api: &CallerApi, mut call: ShutdownRequest) -> Result<ShutdownReply, ApiError> {

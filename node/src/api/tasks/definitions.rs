@@ -44,12 +44,13 @@ pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<T
         return Err(Rejection::invalid("generation", problem).into());
     }
     let basis = UpdateContext::read(api, call.spec.as_ref())?;
-    let by = context.clone();
+    let (by, before) = (context.clone(), api.replica.view());
     let reply = propose_with_retry(api, &context, task, Call::Update, true, task_reply, move |zones, seen, now| {
         basis.build_update_command(zones, seen, &call, &by, now)
     })
     .await?;
-    let warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
+    let mut warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
+    warnings.extend(warnings::check_local_copies(&api.leadership, &before, reply.id));
     Ok(reads::complete_task_reply(api, TaskReply { warnings, ..reply }).await)
 }
 

@@ -120,6 +120,11 @@ fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
     Some(format!("{skipped}; {last_day} stands for the last day of a month"))
 }
 
+/// Returns a warning if a change of a local task has not reached all its workers. `before` is a view from before the change.
+pub(crate) fn check_local_copies(leadership: &Leadership, before: &impl View, task: u64) -> Option<String> {
+    crate::leader::workers::local_tasks::warn_of_absent_workers(&*leadership.term()?, before, TaskId(task))
+}
+
 /// Returns a warning if no worker serves the task's queue and has the labels that the task requires.
 pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
     let (queue, placement) = (status.queue.as_deref(), &status.policy.run.placement);

@@ -23,7 +23,10 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
         replica_hashes.extend(term.replicas.lock().iter().map(|(node, replica)| (*node, replica.compare.clone())));
     }
     let bootstrap = Some(shared.replica.watch_bootstrap_state().borrow().clone());
+    let links = term.into_iter().flat_map(|term| term.registry.links_by_name());
+    let originals = links.filter_map(|(worker, link)| Some((worker, link.machine.lock().clone()?.active_originals)));
     Snapshot {
+        active_originals: originals.filter(|(_, places)| !places.is_empty()).collect(),
         now: shared.clock.now(),
         meta,
         bootstrap,

@@ -3,7 +3,7 @@
 
 use crate::shared::shares::{Pool, QuotaKey};
 use parking_lot::Mutex;
-use sched_proto::worker::{OutputChunk, OutputRequest, ToWorker};
+use sched_proto::worker::{MachineStatus, OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,6 +34,8 @@ pub(crate) struct Link {
     waiting_outputs: Pool,
     /// Whether the worker polls. Large arguments are then left out of the queued messages, and are read when a poll is answered.
     pub(super) is_polled: AtomicBool,
+    /// What the worker has sent with its newest heartbeat.
+    pub(crate) machine: Mutex<Option<MachineStatus>>,
 }
 
 /// Why output could not be read from a worker.
@@ -56,6 +58,7 @@ impl Link {
             next_output: AtomicU64::new(1),
             waiting_outputs: Pool::new(WAITING_OUTPUT_REQUESTS_SHARE),
             is_polled: AtomicBool::new(false),
+            machine: Mutex::default(),
         };
         (Arc::new(link), rx)
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod leases;
 pub(crate) mod link;
+pub(crate) mod local_tasks;
 pub(crate) mod polls;
 pub(crate) mod registry;
 pub(crate) mod reports;

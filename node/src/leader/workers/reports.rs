@@ -121,6 +121,15 @@ fn answer_report(
             // batch.
             report.link.send_and_close(restored_journal_refusal(shared, &reject.to_string()));
         }
+        // The report of an offline attempt is too early, or its session has ended. The worker repeats it.
+        (
+            _,
+            Err(ProposeError::Reject(
+                Rejection::WrongState { .. } | Rejection::NoSession { .. } | Rejection::Unauthenticated { .. },
+            )),
+        ) if token.is_offline() => {}
+        // An offline attempt is running already, and may end even if its task is gone.
+        (ReportKind::GrantWanted, Err(_)) if token.is_offline() => message.granted.push(attempt_to_wire(run, token)),
         (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
         (ReportKind::GrantWanted, Err(e)) => {
             tracing::info!(%run, attempt = %token, error = %e, "start not granted");
@@ -132,7 +141,7 @@ fn answer_report(
                 ReportKind::Refused => shared.counters.nacked.add(1),
                 _ => shared.counters.completed.add(1),
             }
-            if reply == (Reply::Completed { current: false }) {
+            if kind == ReportKind::Ended && reply == (Reply::Completed { current: false }) {
                 shared.counters.stale.add(1);
                 tracing::info!(%run, attempt = %token, "stale report");
             }

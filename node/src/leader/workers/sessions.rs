@@ -93,7 +93,8 @@ async fn serve_worker_connection(
             refusal = &mut revoked => {
                 tracing::warn!(%session, worker = connected.worker, reason = refusal.message(), "worker lost its access");
                 // Allow a retry, because after a key rotation a node's built-in worker can reconnect with the new cluster key.
-                link.send_and_close(refusal_message(refusal.message(), RETRY_AFTER_MS));
+                let last = refusal_message(refusal.message(), RETRY_AFTER_MS);
+                link.send_and_close(ToWorker { local_tasks: Some(pb::LocalTasks::default()), ..last });
                 break;
             }
             message = timeout(SILENCE_MAX, inbound.message()) => message,
@@ -306,6 +307,12 @@ fn take_large_result(term: &LeaderTerm, id: RunId, token: AttemptToken, reported
     Some(storable_result(std::mem::take(&mut reported.result).into(), most))
 }
 
+/// Returns the runs of a session that have adopted an offline attempt. The worker does not know their ids, so it cannot list them.
+fn offline_runs(view: &impl View, session: SessionId) -> Vec<RunId> {
+    let is_offline = |id: &RunId| state::read_run(view, *id).or_stop().is_some_and(|run| run.has_started_offline());
+    state::runs_held_by(view, session).or_stop().into_iter().filter(is_offline).collect()
+}
+
 impl WorkerConnection {
     /// Handles one message from the worker, processing its parts in the order that the protocol defines.
     pub(crate) async fn handle_message(&self, term: &LeaderTerm, message: FromWorker) {
@@ -336,6 +343,13 @@ impl WorkerConnection {
             tracing::info!(worker = self.worker, empty = goodbye.empty, "worker leaving");
             if goodbye.empty {
                 self.close(term, &goodbye.kept).await;
+            }
+        }
+        if let Some(mut machine) = message.machine {
+            machine.active_originals = truncate_for_message(&machine.active_originals).to_string();
+            let version = machine.local_version;
+            if self.link.machine.lock().replace(machine).is_none_or(|old| old.local_version != version) {
+                term.local_tasks.notify_one();
             }
         }
         if let Some(heartbeat) = message.heartbeat {
@@ -410,7 +424,8 @@ impl WorkerConnection {
     async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
         let (session, opened_at_position) = (self.session, self.opened_at_position);
         let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
-        let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0)).collect();
+        let mut kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0)).collect();
+        kept.extend(offline_runs(&shared.replica.view(), session));
         let close = worker_proposal_item(&self.caller, Command::SessionClose { session, opened_at_position, kept });
         loop {
             match propose_item(shared, close.clone()).await {

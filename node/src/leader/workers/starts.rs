@@ -57,7 +57,7 @@ impl AssignedAttempt {
         let Self { run: id, token, session } = self;
         let run =
             state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
-        let Some(run) = run else { return Ok(None) };
+        let Some(run) = run.filter(|_| !token.is_offline()) else { return Ok(None) };
         let Some(task) = last.task.read(view, Key::Task(id.task))? else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
@@ -126,6 +126,7 @@ impl AssignedAttempt {
             delivery: delivery_to_wire(delivery).into(),
             lease_ms: attempt.lease_ms,
             may_overlap,
+            is_local: run.origin.is_scheduled() && status.is_some_and(|status| status.is_local()),
             can_reattach: attempt.can_reattach,
             reattach_only: run.reattach_try == Some(run.tries),
             last_result: run.result.into(),
@@ -189,7 +190,7 @@ pub(super) fn fill_in_call(view: &impl View, call: &run::Run, encoded: &mut Byte
 
 /// Returns the task's encoded action with the run's parameter values filled in, and the list of these values. A parameter that was added
 /// after the run was created gets its default value.
-fn fill_in_params(task: &TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
+pub(super) fn fill_in_params(task: &TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
     if task.params.is_empty() {
         return Ok((task.action.bytes.clone(), trigger_params(values)));
     }

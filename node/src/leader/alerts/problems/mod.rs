@@ -15,6 +15,7 @@ use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
 use sched_core::command::Command;
 use sched_core::explain::describe_worker_requirements;
+use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::jobs::ReleaseId;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
 use sched_core::plan::WorkerRequirements;
@@ -22,7 +23,7 @@ use sched_core::run::WaitReason::Ready;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{Key, Pair, Table, View, decode_record, keys};
-use sched_core::task::{OccurrenceOutcome, RecentActivity};
+use sched_core::task::{HOST_LABEL, OccurrenceOutcome, RecentActivity};
 use sched_core::{StorageFault, Timestamp};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -278,6 +279,14 @@ fn inspect_run(
     };
     let (kind, grace_period, text, advice) = match (run.state, run.attempts.last()) {
         (RunState::Pending(Ready), _) if now.millis_since(run.scheduled_at) >= WAIT_MS_MAX && !has_worker(run) => {
+            // The local tasks of a server share one problem, unless they have receivers of their own.
+            if let Some(host) = run.policy.placement.require.get(HOST_LABEL)
+                && status.is_local()
+                && status.policy.notify.is_empty()
+            {
+                add_absent_host(run, host, found);
+                return Ok(());
+            }
             let (due, wanted) = (run.scheduled_at, describe_worker_requirements(run));
             let text = format!("was due at {due} and cannot start: no worker{wanted} is connected.");
             let advice = match run.releases {
@@ -297,6 +306,10 @@ fn inspect_run(
             let Some(measure) = describe_slowness(ran_ms, &status.recent) else {
                 return Ok(());
             };
+            // Neither cron nor systemd minds how long a job takes, and some of their jobs keep a daemon alive.
+            if state::task(view, run.id.task)?.is_some_and(|task| sched_import::is_from_machine(&task.spec)) {
+                return Ok(());
+            }
             let text = format!("has been running on {} since {}. {measure}.", attempt.worker, attempt.assigned_at);
             (ProblemKind::Slow, Duration::ZERO, text, "")
         }
@@ -308,6 +321,20 @@ fn inspect_run(
         place.insert((Report { run: Some(run.id), ..report }, grace_period));
     }
     Ok(())
+}
+
+/// Adds the finding that a server takes no runs, unless the alarm about its node tells the same receivers.
+fn add_absent_host(run: &Run, host: &str, found: &mut Findings) {
+    let node_down = ProblemId::new(ProblemKind::Cluster, "", format!("down:{host}"));
+    if run.namespace != DEFAULT_NAMESPACE || !found.contains_key(&node_down) {
+        let text = "has no worker that takes runs. If it is only cut off, it starts its local tasks by itself.";
+        let advice = "check the server and its network, and see `schedcli workers`";
+        let report = Report { name: Some(format!("Server {host}")), ..Report::observed(text, advice) };
+        found.insert(
+            ProblemId::new(ProblemKind::Waiting, &run.namespace, format!("host={host}")),
+            (report, WORKER_GRACE_PERIOD),
+        );
+    }
 }
 
 /// Returns the reason why a run counts as slow, or `None` if it is not slow. A task that has never finished has no usual duration to

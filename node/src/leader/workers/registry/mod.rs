@@ -359,6 +359,15 @@ impl WorkerRegistry {
         state.sessions.iter().filter_map(|(id, entry)| Some((*id, entry.link.clone()?))).collect()
     }
 
+    /// Returns the connections of the workers that keep local tasks, by worker name.
+    pub(crate) fn links_by_name(&self) -> BTreeMap<String, Arc<Link>> {
+        let named = |entry: &SessionEntry| {
+            let link = entry.link.clone().filter(|link| link.machine.lock().is_some())?;
+            Some((entry.params.worker.clone(), link))
+        };
+        self.state.lock().sessions.values().filter_map(named).collect()
+    }
+
     /// Returns the number of workers, their total slots and their free slots. Only connected workers that run users' tasks are counted.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
         let state = self.state.lock();

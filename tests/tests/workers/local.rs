@@ -1,0 +1,90 @@
+//! The jobs of a worker's own machine: starts without the cluster, and cron's rule for what is news.
+
+use crate::lifecycle::start_worker;
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+use sched_tests::{Cluster, Plan, eventually, scenario};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Waits until the file `starts` has at least `count` offline starts, and returns their due times.
+async fn wait_for_offline_starts(cluster: &Cluster, count: usize) -> Result<Vec<String>> {
+    eventually("the worker starts the task alone", EVENT_TIMEOUT, async || {
+        let starts = std::fs::read_to_string(cluster.file("starts"))?;
+        let times: Vec<_> = starts.lines().filter_map(|line| Some(line.split_once(" 0.")?.0.to_owned())).collect();
+        ensure!(times.len() >= count, "{starts}");
+        Ok(times)
+    })
+    .await
+}
+
+#[test]
+fn local_task_starts_without_the_cluster_and_reaches_the_history() {
+    scenario(Plan::nodes(1).with_option("--slots", "0"), Duration::from_secs(240), async |cluster| {
+        let mut worker = start_worker(cluster, "db", &["--labels", "host=db"]).await?;
+        // The output is longer than the part that a report carries.
+        let script = format!("echo $SCHED_SCHEDULED_AT $SCHED_ATTEMPT_TOKEN >>{:?}; seq 9999", cluster.file("starts"));
+        let flags = ["--name", "tick", "--every", "2s", "--require", "host=db"];
+        cluster.enqueue_command(&flags, &["/bin/sh".into(), "-c".into(), script]).await?;
+        ensure!(cluster.cli_ok(&["explain", "tick"]).await?.contains("It is local"));
+        let copy = worker.data.join("worker/local-tasks");
+        eventually("the worker has stored it", EVENT_TIMEOUT, async || Ok(copy.metadata()?)).await?;
+
+        cluster.kill9(0).await?;
+        wait_for_offline_starts(cluster, 2).await?;
+        worker.signal(Signal::TERM)?;
+        worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
+        let before = wait_for_offline_starts(cluster, 2).await?.len();
+        worker.start(cluster)?;
+        let times = wait_for_offline_starts(cluster, before + 2).await?;
+
+        cluster.start_and_wait(0).await?;
+        let run = eventually("the history has these runs", EVENT_TIMEOUT, async || {
+            let runs = cluster.json(&["runs", "tick", "--state", "finished"]).await?;
+            let runs = runs.as_array().context("a list")?.iter();
+            let offline: Vec<_> = runs.filter(|run| run["reason"] == "started without the cluster").collect();
+            ensure!(
+                times.iter().all(|at| offline.iter().any(|run| run["scheduled_at"] == *at)),
+                "{times:?} {offline:?}"
+            );
+            Ok(offline[0]["run"].as_str().context("an id")?.to_owned())
+        })
+        .await?;
+        ensure!(cluster.cli_ok(&["logs", &run]).await?.lines().count() == 9999);
+
+        worker.kill9(cluster).await?;
+        let starts = std::fs::read_to_string(cluster.file("starts"))?;
+        ensure!(
+            BTreeSet::from_iter(starts.lines().map(|line| line.split(' ').next())).len() == starts.lines().count(),
+            "{starts}"
+        );
+        eventually("a pause names the worker that it cannot reach", EVENT_TIMEOUT, async || {
+            let said = cluster.cli(&["pause", "tick"]).await?;
+            ensure!(said.stderr.contains("no contact with db"), "{said}");
+            Ok(())
+        })
+        .await
+    });
+}
+
+#[test]
+fn command_like_cron_fails_by_output_and_not_by_a_silent_exit_code() {
+    scenario(Plan::nodes(1), Duration::from_secs(120), async |cluster| {
+        for (script, variable, state) in [
+            ("grep fatal /dev/null", "A=b", "FINISHED"),
+            ("true && echo disk full", "A=b", "FAILED"),
+            ("echo done", "MAILTO=", "FINISHED"),
+            ("echo no space; exit 1", "MAILTO=", "FAILED"),
+            ("ls /nowhere 2>/dev/null && echo found", "A=b", "FINISHED"),
+            ("exit 75", "A=b", "FINISHED"),
+            ("kill -9 $$", "A=b", "FAILED"),
+        ] {
+            let argv = ["/bin/sh", "-c", script].map(str::to_owned);
+            let task = cluster.enqueue_command(&["--like-cron", "--env", variable], &argv).await?;
+            cluster.wait_for_state(&task.to_string(), state, EVENT_TIMEOUT).await.context(script)?;
+        }
+        Ok(())
+    });
+}
