@@ -50,7 +50,7 @@ deb() {
     command -v dh_builddeb >/dev/null || die "debhelper is missing: run 'scripts/setup.sh package'"
     package=$OUT/sched_${version}_$(dpkg --print-architecture).deb
     install_files "$work/debian/sched"
-    cp deploy/debian/{control,postinst,prerm} "$work/debian"
+    cp deploy/debian/{control,postinst,prerm,postrm} "$work/debian"
     (
         cd "$work"
         printf 'sched (%s) stable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' \

@@ -55,7 +55,7 @@ tests:
         alertname: SchedNoLeader
         exp_alerts:
           - exp_labels: { job: sched, severity: critical }
-            exp_annotations: { summary: "sched has no leader: no task starts", runbook: docs/guides/runbook.md#schednoleader }
+            exp_annotations: { summary: "sched has no leader: only local tasks start", runbook: docs/guides/runbook.md#schednoleader }
       - eval_time: 5m
         alertname: SchedNodeDown
         exp_alerts:
@@ -74,7 +74,7 @@ tests:
         alertname: SchedNoLeader
         exp_alerts:
           - exp_labels: { job: cron, severity: critical }
-            exp_annotations: { summary: "cron has no leader: no task starts", runbook: docs/guides/runbook.md#schednoleader }
+            exp_annotations: { summary: "cron has no leader: only local tasks start", runbook: docs/guides/runbook.md#schednoleader }
       - eval_time: 30m
         alertname: SchedNodeDown
         exp_alerts:

@@ -23,7 +23,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} has no leader: no task starts"
+          summary: "{{ $labels.job }} has no leader: only local tasks start"
           runbook: docs/guides/runbook.md#schednoleader
 
       - alert: SchedNodeDown
