@@ -2,6 +2,7 @@
 //!
 //! `docs/contributing/proof.md` describes the model and its limits.
 
+mod offline;
 mod polls;
 mod properties;
 mod protocol;

@@ -80,6 +80,10 @@ pub(crate) struct SimWorker {
     contact: watch::Sender<Duration>,
     recorder: Arc<Recorder>,
     frozen: watch::Sender<bool>,
+    /// The stored copy of the local tasks.
+    local_tasks: Mutex<Arc<pb::LocalTasks>>,
+    /// The commands that have started. They are checked by occurrence, so the recorder does not get them.
+    pub(crate) command_starts: Mutex<Vec<Job>>,
 }
 
 /// Returns how many seconds pass in one second of the workers' clocks.
@@ -116,6 +120,8 @@ impl SimWorker {
             contact: watch::Sender::new(Duration::ZERO),
             recorder,
             frozen: watch::Sender::new(false),
+            local_tasks: Mutex::default(),
+            command_starts: Mutex::default(),
         })
     }
 
@@ -182,7 +188,7 @@ impl SimWorker {
             name: self.name.clone(),
             node: None,
             slots: self.slots,
-            labels: BTreeMap::new(),
+            labels: [("host".to_owned(), self.name.clone())].into(),
             queues: [ANY_QUEUE, QUEUE].map(str::to_owned).into(),
             prefetch: self.prefetch,
             pause_factor: 0.5 + f64::from(u32::try_from(chance.next_below(500)).unwrap_or(0)) / 1000.0,
@@ -199,6 +205,7 @@ impl SimWorker {
         self.disk.lock().append(&[Record::Opening { number }]);
         let state = self.disk.lock().state();
         let mut engine = Engine::new(identity, state, recovered, worker_uptime());
+        engine.enable_offline_starts(pb::LocalTasks::clone(&self.local_tasks.lock()));
         engine.handle(Event::Nodes(nodes), worker_uptime());
         let mut machine = Machine { actor: self.clone(), env: env(), to_disk, events, leader: None };
         let actor = self.clone();
@@ -297,7 +304,13 @@ impl Machine {
             may_overlap: false,
             lease: job.lease,
         };
-        actor.recorder.record_start(&self.env, &start);
+        if let Action::Command(_) = job.action {
+            self.env
+                .log_event(format!("{}: starts {} at {} under {}", actor.name, job.run, job.scheduled_at, job.token));
+            actor.command_starts.lock().push(job.clone());
+        } else {
+            actor.recorder.record_start(&self.env, &start);
+        }
         let kill = CancellationToken::new();
         let supervised = Process {
             kill: kill.clone(),
@@ -314,6 +327,7 @@ async fn run_process(actor: Arc<SimWorker>, job: Job, kill: CancellationToken) {
     let (env, begun) = (env(), actor.wall_time());
     let (duration, success) = match &job.action {
         Action::Sample(sample) => (Duration::from_millis(sample.duration_ms), sample.succeed),
+        Action::Command(_) => (Duration::from_secs(3), true),
         _ => (Duration::ZERO, true),
     };
     let verdict = tokio::select! {
@@ -396,7 +410,12 @@ impl WorkerHost for Machine {
         ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed()
     }
 
+    fn machine_status(&self) -> Option<pb::MachineStatus> {
+        Some(pb::MachineStatus { local_version: self.actor.local_tasks.lock().version, ..Default::default() })
+    }
+
     fn observe_engine(&mut self, engine: &Engine) {
+        self.actor.local_tasks.lock().clone_from(engine.local_tasks());
         if let Some((sent, _)) = engine.lease()
             && sent > *self.actor.contact.borrow()
         {

@@ -35,7 +35,7 @@ impl WorkerHandle {
     }
 
     /// Crashes the worker, or its whole machine with all processes.
-    fn crash(&self, machine: bool) {
+    pub(crate) fn crash(&self, machine: bool) {
         self.port().life.cancel();
         if machine {
             self.actor.kill_processes();
@@ -43,7 +43,7 @@ impl WorkerHandle {
     }
 
     /// Starts the worker, unless it runs.
-    fn start(&self) {
+    pub(crate) fn start(&self) {
         let mut port = self.port();
         if port.life.is_cancelled() {
             *port = Port::new(self.actor.name());

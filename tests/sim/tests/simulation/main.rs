@@ -13,6 +13,7 @@ mod client;
 mod crowds;
 mod faults;
 mod jobs;
+mod offline;
 mod poller;
 mod recorder;
 mod run;
