@@ -46,7 +46,7 @@ await test('first alert', async open => {
   }
   await send('Send a test');
   await shows('ops has accepted');
-  assert.match((await message(0)).message, /a test of the channel ops/);
+  assert.match((await message(0)).message, /is testing this channel/);
   await accessible(page);
 
   const working = 'echo "exported $SCHED_PARAM_SHOP"';

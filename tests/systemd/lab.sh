@@ -5,7 +5,7 @@
 #   lab.sh missing [emulate]            prints what this host lacks
 #   lab.sh create FOLDER [HOST_NAME]    unpacks a new system in an existing folder; the first call builds it in .tools/, which takes minutes
 #   lab.sh boot FOLDER                  starts it as a container
-#   lab.sh connect FOLDER FOLDER…       joins running containers in a network of their own, under their host names
+#   lab.sh connect FOLDER FOLDER…       joins running containers in a network of their own, under their host names; repeat it after a boot
 #   lab.sh exec FOLDER COMMAND…         runs a command in the container, as root
 #   lab.sh halt FOLDER                  shuts the container down, and keeps its files
 #   lab.sh emulate FOLDER COMMAND…      boots a copy of the files in QEMU, runs the command, and prints its output
@@ -15,6 +15,8 @@ set -euo pipefail
 top=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../..")
 
 PACKAGES=systemd,systemd-sysv,dbus,procps,iproute2,needrestart,ca-certificates,libpam-systemd,cron,sudo,logrotate,exim4-daemon-light,bsd-mailx,postgresql
+# debootstrap does not find the backend that Ansible needs through a virtual package.
+PACKAGES+=,python3-cffi-backend,ansible-core,restic,curl
 # It has the driver for NVMe built in, so it needs no initrd.
 KERNEL_PACKAGE=linux-image-cloud-amd64
 EMULATED_MEMORY=640M
@@ -94,20 +96,23 @@ run() {
     env -i PATH=/usr/sbin:/usr/bin HOME=~root USER=root LANG=C.UTF-8 SYSTEMD_PAGER= nsenter --target "$pid" --all --root --wd "$@"
 }
 
-# The first machine has the bridge, so nothing is left when they halt.
+# The first machine has the bridge, so nothing is left when they halt. Hardware addresses are fixed, because the other machines cache them.
 connect() {
     local hub pid other number=0 hosts=
     hub=$(init_pid)
-    run sh -ec 'ip link add lab up type bridge'
+    run sh -ec '[ -e /sys/class/net/lab ] || ip link add lab address 02:00:00:00:01:00 up type bridge'
     for other in "$folder" "$@"; do
         pid=$(cgroup=$(cgroup_of "$other") init_pid)
-        ip link add "port$((++number))" netns "$hub" type veth peer name host0 netns "$pid"
+        hosts+="192.0.2.$((++number)) $(cat "$other/root/etc/hostname")"$'\n'
+        ! cgroup=$(cgroup_of "$other") run test -e /sys/class/net/host0 || continue
+        # The kernel removes the link of a halted machine only after a while.
+        run ip link delete "port$number" 2>/dev/null || true
+        ip link add "port$number" netns "$hub" type veth peer name host0 address "02:00:00:00:00:0$number" netns "$pid"
         run ip link set "port$number" up master lab
         cgroup=$(cgroup_of "$other") run sh -ec "ip address add 192.0.2.$number/24 dev host0; ip link set host0 up"
-        hosts+="192.0.2.$number $(cat "$other/root/etc/hostname")"$'\n'
     done
     # As on Debian, the own name stays an address of loopback, which is listed first.
-    for other in "$folder" "$@"; do printf %s "$hosts" >>"$other/root/etc/hosts"; done
+    for other in "$folder" "$@"; do grep -q ^192 "$other/root/etc/hosts" || printf %s "$hosts" >>"$other/root/etc/hosts"; done
 }
 
 halt() {

@@ -46,6 +46,8 @@ for line in "${lines[@]}"; do
     pasted=${pasted:-$(sed -n 's/^ *\(echo .* --read-key .*\)/\1/p' <<<"$output")}
 done
 
+! on a 'schedcli get a.logrotate' 2>/dev/null || die "the timer of a package was taken over unasked"
+for host in a b; do on $host 'schedcli import systemd /lib/systemd/system/logrotate.timer --take-over'; done
 on a 'schedcli run a.logrotate --wait'
 same "the rotated log" entry "$(on a 'cat /var/log/shop.log.1')"
 dump=$(on c 'schedcli --output json list --label taken-over=b' | grep -o 'b\.postgres~pg_dump[^"]*' | sed -n 1p)

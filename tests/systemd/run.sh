@@ -26,7 +26,7 @@ finish() {
 
 clean_up() {
     local status=$? machine
-    for machine in "$work" "$work"/servers/*/; do [ ! -d "$machine" ] || $lab halt "$machine" || status=1; done
+    for machine in "$work" "$work"/{servers,month}/*/; do [ ! -d "$machine" ] || $lab halt "$machine" || status=1; done
     rm -rf "$work"
     exit $status
 }
@@ -117,7 +117,7 @@ for daemon in schednode schedworker; do
     tests=(restart sigkill upgrade invalid_setting repeated_failures)
     if [ $daemon = schednode ]; then tests+=(readme no_quorum bad_setup)
     else tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups separation root_needs_both join like_cron
-        take_over_cron take_over_timers take_over_running_service take_over_bad_input compare_journal); fi
+        take_over_cron take_over_timers take_over_running_service take_over_bad_input take_over_services compare_journal); fi
     new_machine
     for name in "${tests[@]}"; do check "$daemon/$name" inside "test_$name"; done
 done
@@ -129,4 +129,5 @@ if is_wanted $daemon/out_of_memory; then
 fi
 $lab halt "$work"
 check moving_in tests/systemd/moving_in.sh "$work/servers" "$packages/sched_${VERSIONS[0]}"_*.deb
+check month tests/systemd/month.sh "$work/month" "$packages/sched_${VERSIONS[0]}"_*.deb
 finish

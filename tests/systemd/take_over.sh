@@ -18,7 +18,7 @@ install_tick() {
     install -d $TICKS
     cat >$TICKS/tick <<'SCRIPT'
 #!/bin/sh
-if grep -q sched /proc/self/cgroup; then starter=sched; else starter=original; fi
+if grep -q sched /proc/self/cgroup || pgrep --full "^systemctl .*start --wait.*lab-$1" >/dev/null; then starter=sched; else starter=original; fi
 echo "$(($(date +%s) / $2)) $starter" >>"/srv/lab/ticks/$1"
 SCRIPT
     chmod +x $TICKS/tick
@@ -81,8 +81,11 @@ test_take_over_cron() {
     same "the crontabs" "$before" "$(crontab_files)"
     more_ticks original 1 system user
     each_period_has_one_start system user
-    printf 'MAILTO=ops@example.org\n@yearly root true\n' >"${TICK_CRONTABS[0]}"
-    schedcli import crontab "${TICK_CRONTABS[0]}" --take-over 2>&1 | grep 'warning: .* mails need a relay'
+    printf 'MAILTO=games\n@yearly root echo report\n' >"${TICK_CRONTABS[0]}"
+    schedcli import crontab "${TICK_CRONTABS[0]}" --take-over
+    schedcli update lab.lab-tick-echo-report --unset action.like_cron
+    schedcli run lab.lab-tick-echo-report --wait
+    eventually "the output is mailed" grep -q '^Subject: Cron <root@lab> echo report' /var/mail/games
     schedcli import undo
     remove_ticks
 }
@@ -117,6 +120,35 @@ test_take_over_running_service() {
     pid=$(systemctl show --value --property MainPID lab-long.service)
     schedcli import systemd /etc/systemd/system/lab-long.timer --take-over
     same "process of the service" "$pid" "$(systemctl show --value --property MainPID lab-long.service)"
+    remove_ticks
+}
+
+# The task starts the service itself, so it has the result and the output of each kind of service, and a cancel stops it.
+test_take_over_services() {
+    local state settings
+    install_tick
+    install_timer long /bin/true $'OnCalendar=\nOnCalendar=yearly'
+    schedcli import systemd /etc/systemd/system/lab-long.timer --take-over
+    while read -r state settings; do
+        printf '[Service]\n%b\n' "$settings" >/etc/systemd/system/lab-long.service
+        systemctl daemon-reload
+        systemctl reset-failed
+        same "a service with $settings" "$state" "$(schedcli run lab.lab-long --wait >/dev/null 2>&1 && echo finished || echo failed)"
+    done <<'SERVICES'
+finished Type=oneshot\nExecStart=false\n[Unit]\nConditionPathExists=/nowhere
+finished Type=oneshot\nExecCondition=false\nExecStart=false
+finished ExecStart=false\nSuccessExitStatus=1
+failed ExecStart=sh -c 'sleep 1; exit 3'
+failed Type=oneshot\nProtectSystem=strict\nExecStart=touch /etc/new
+SERVICES
+    schedcli logs lab.lab-long | grep 'Read-only file system'
+    printf '[Service]\nExecStart=sleep infinity\n' >/etc/systemd/system/lab-long.service
+    systemctl daemon-reload
+    systemctl reset-failed
+    schedcli run lab.lab-long
+    eventually "the service runs" systemctl is-active lab-long.service
+    schedcli cancel lab.lab-long
+    eventually "the service stops" is inactive systemctl show --value --property ActiveState lab-long.service
     remove_ticks
 }
 
