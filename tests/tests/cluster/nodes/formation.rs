@@ -71,6 +71,8 @@ fn wiped_node_replaces_its_predecessor_with_the_same_settings() {
             let rows = nodes.as_array().context("no list of nodes")?;
             let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
             ensure!(rows.len() == 3 && votes, "{nodes}");
+            // The leader can promote the node before the node has noticed that its join is complete.
+            ensure!(!cluster.nodes[wiped].status().await?.cluster.is_empty(), "it is still joining");
             Ok(())
         })
         .await?;
