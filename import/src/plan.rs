@@ -102,7 +102,7 @@ pub struct Job {
     pub differences: Vec<String>,
     /// Settings that could not be imported. If `task` is `None`, this holds the reason why the job was skipped.
     pub left_out: Vec<String>,
-    /// Whether the job may not run at all in its own system, so that its task could start what nobody expects. `differences` says why.
+    /// Whether the job may not run at all in its own system, so that its task could start an unexpected command. `differences` says why.
     pub may_be_idle: bool,
     /// The task, if there is one.
     pub task: Option<TaskSpec>,

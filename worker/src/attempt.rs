@@ -55,7 +55,7 @@ impl AttemptRunner {
     }
 
     /// If cron or systemd runs the job again, returns the result of an attempt that does not start. An alarm reports the originals that the
-    /// worker watches. For other tasks the run fails, so that someone is told.
+    /// worker watches. For other tasks the run fails, which opens a problem.
     pub(crate) async fn give_way_to_original(&self, job: &Job, is_watched: bool) -> Option<RunResult> {
         let Action::Command(CommandAction { replaces: Some(_), .. }) = job.action else { return None };
         self.check_action_allowed(job).ok()?;

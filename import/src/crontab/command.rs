@@ -4,7 +4,7 @@ use crate::plan::JobDraft;
 use sched_proto::action::CommandAction;
 use std::collections::BTreeMap;
 
-/// Variables that affect the mails of some crons, but not those of a worker.
+/// Mail variables that some crons read, and that the worker ignores.
 const MAIL_VARIABLES: [&str; 2] = ["MAILSUBJECT", "CONTENT_TRANSFER_ENCODING"];
 
 /// Substrings to look for in a command, each with a warning to report. A match shows that the command depends on another scheduler on the

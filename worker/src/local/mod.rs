@@ -1,7 +1,7 @@
 //! What a worker does for the jobs of its own machine: it stores its local tasks, and watches the originals that they have replaced.
 //!
 //! The stored copy is valid only with the journal that says what has started, and only on this machine. A clone of the machine would
-//! otherwise start the same tasks, and without a cluster nobody could refuse it.
+//! otherwise start the same tasks, and no leader would be there to refuse the clone.
 
 pub(crate) mod cron;
 

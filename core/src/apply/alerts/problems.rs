@@ -91,7 +91,7 @@ impl ApplyContext<'_> {
         if recent.failures < status.policy.alert_after && status.kind != ScheduleKind::OneShot {
             return Ok(());
         }
-        // A parent has neither worker nor output, so its report shows those of a child.
+        // A parent has neither worker nor output, so its report takes both from a failed child.
         let child = self.first_failed_child(run)?;
         let shown = child.as_ref().unwrap_or(run);
         let reason =
