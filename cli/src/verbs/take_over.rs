@@ -528,7 +528,8 @@ async fn move_jobs(
         if matches!(job.origin, Origin::CronLine { .. }) {
             job.handled_until = now();
         }
-        record.put(&job)?;
+        // A job without an id counts as interrupted. That must also hold for a changed line, until its task is updated.
+        record.put(&Handover { id: job.id.filter(|_| job.keeps_task), ..job.clone() })?;
         moved.extend(try_to_move_job(cluster, record, job).await?);
     }
     Ok(moved)
