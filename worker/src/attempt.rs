@@ -233,7 +233,7 @@ fn log_end(job: &Job, result: &RunResult) {
 /// Returns the reason why an attempt failed or was cancelled, or `None` if it succeeded or was snoozed.
 fn failure_reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
-        Verdict::Success | Verdict::Snooze { .. } | Verdict::Terminated { .. } => None,
+        Verdict::Success | Verdict::Printed | Verdict::Snooze { .. } | Verdict::Terminated { .. } => None,
         Verdict::Failure { reason }
         | Verdict::GiveUp { reason }
         | Verdict::Unfit { reason }

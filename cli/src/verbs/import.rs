@@ -25,8 +25,8 @@ const SCHEDULE_CHARS_MAX: usize = 60;
 const COMMON_DIFFERENCES: [(&str, &str); 2] = [
     (
         "crontab",
-        "As under cron, what a job prints is news: it is mailed, and fails the run. An exit code without output is no failure.\n\
-         Commands also get USER and SCHED_*.\n",
+        "As under cron, what a job prints is news: it is mailed, and your channels get it once.\n\
+         An exit code without output is no failure. Commands also get USER and SCHED_*.\n",
     ),
     (
         "systemd",

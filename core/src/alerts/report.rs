@@ -40,8 +40,8 @@ pub struct Report {
     pub is_rerouted: bool,
 }
 
-/// The event that a report describes. `Recovered` and all later variants close a problem. The order of the variants is part of the disk
-/// format.
+/// The event that a report describes. The variants from `Recovered` to `CallsSettled` close a problem. The order of the variants is part
+/// of the disk format.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment of a variant describes its fields")]
 pub enum Incident {
@@ -85,6 +85,8 @@ pub enum Incident {
     ChannelDeleted,
     /// The last failed call with a cause was retried, dismissed or deleted. The value says why that call had failed.
     CallsSettled(RunReason),
+    /// A task that keeps cron's rule has begun to print. This is news, but no problem.
+    Printed(RunSummary),
 }
 
 /// The details that a report stores about an ended or lost run.
@@ -144,11 +146,6 @@ impl Report {
             Incident::Missed { range, can_backfill: true } => Some((range.first, range.last)),
             _ => None,
         }
-    }
-
-    /// Whether the report is about a run that has failed although its command succeeded, which usually means that it has printed output.
-    pub(crate) fn is_about_output(&self) -> bool {
-        matches!(&self.incident, Incident::Failing { run, .. } if run.exit_code == Some(0))
     }
 
     /// Converts this report into the report that is sent when its problem closes. If `ending` is `None`, the result repeats the original

@@ -69,6 +69,7 @@ impl Display for RunReason {
             WorkerAbsent(absence) if absence.skips_child => write!(f, "skipped: {absence}"),
             WorkerAbsent(absence) => absence.fmt(f),
             Terminated(message) => message.fmt(f),
+            Printed => write!(f, "it has printed output"),
             Overlap(run) => {
                 write!(f, "skipped: run {run} has not ended on this worker, and the overlap policy is skip")
             }
@@ -279,6 +280,7 @@ impl Display for Incident {
         match self {
             Observed { message, .. } | Stalled(message) => message.fmt(f),
             RunEnded(run) => run.fmt(f),
+            Printed(run) => write!(f, "{run} Its output is shown here once, and not again while it keeps printing."),
             Failing { run, failures, last_success } => {
                 run.fmt(f)?;
                 if *failures > 1 {

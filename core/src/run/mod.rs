@@ -180,7 +180,7 @@ impl RunResult {
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
         let most = limits::RESULT_BYTES_MAX;
-        if self.verdict == Verdict::Success && self.result.len() > most {
+        if matches!(self.verdict, Verdict::Success | Verdict::Printed) && self.result.len() > most {
             let reason = format!("its result has more than {most} bytes; keep it elsewhere, and pass on where it is");
             self.verdict = Verdict::Failure { reason };
             self.result = Vec::new();
@@ -271,6 +271,9 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
+    /// Succeeded, with output that cron would have mailed.
+    #[strum(serialize = "success")]
+    Printed,
 }
 
 /// A run's dependency on one occurrence of an upstream task. While a run waits, its `Need` entries are in the same order as the names in

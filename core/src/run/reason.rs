@@ -72,6 +72,8 @@ pub enum RunReason {
     Overlap(RunId),
     /// The worker has skipped or ended the run without a failure, with this message.
     Terminated(String),
+    /// The run has succeeded, with output that cron would have mailed.
+    Printed,
 }
 
 /// Why a run gets another attempt.

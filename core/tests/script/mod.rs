@@ -466,6 +466,7 @@ impl ScriptRunner {
     fn result(&self, line: &Line<'_>, verdict: &str) -> RunResult {
         let verdict = match verdict {
             "ok" => Verdict::Success,
+            "printed" => Verdict::Printed,
             "fail" => Verdict::Failure { reason: "exit code 1".into() },
             "stopping" => Verdict::Abandoned { reason: "killed: the worker is stopping".into(), stopping: true },
             "cut-off" => {

@@ -248,6 +248,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
 pub fn result_to_wire(result: &RunResult) -> pb::Result {
     let (verdict, said, delay_ms) = match &result.verdict {
         Verdict::Success => (pb::Verdict::Success, "", 0),
+        Verdict::Printed => (pb::Verdict::Printed, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
         Verdict::Retry { delay_ms, reason } => (pb::Verdict::Failure, reason.as_str(), *delay_ms),
         Verdict::Terminated { reason } => (pb::Verdict::Terminated, reason.as_str(), 0),
@@ -281,6 +282,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
     let verdict = match decode_enum::<pb::Verdict>("result.verdict", result.verdict)? {
         pb::Verdict::Unspecified => return Err(WireError::Missing("result.verdict")),
         pb::Verdict::Success => Verdict::Success,
+        pb::Verdict::Printed => Verdict::Printed,
         pb::Verdict::Failure if result.delay_ms > 0 => {
             Verdict::Retry { delay_ms: result.delay_ms, reason: result.reason }
         }

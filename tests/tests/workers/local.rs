@@ -70,11 +70,11 @@ fn local_task_starts_without_the_cluster_and_reaches_the_history() {
 }
 
 #[test]
-fn command_like_cron_fails_by_output_and_not_by_a_silent_exit_code() {
+fn command_like_cron_fails_by_its_exit_code_only_if_it_prints() {
     scenario(Plan::nodes(1), Duration::from_secs(120), async |cluster| {
         for (script, variable, state) in [
             ("grep fatal /dev/null", "A=b", "FINISHED"),
-            ("true && echo disk full", "A=b", "FAILED"),
+            ("du -sh /dev/null", "A=b", "FINISHED"),
             ("echo done", "MAILTO=", "FINISHED"),
             ("echo no space; exit 1", "MAILTO=", "FAILED"),
             ("ls /nowhere 2>/dev/null && echo found", "A=b", "FINISHED"),

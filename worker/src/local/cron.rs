@@ -68,9 +68,7 @@ pub(crate) async fn apply_rule(job: &Job, result: &mut RunResult, store: &Arc<Ou
     let is_news = has_output && action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
     match &result.verdict {
         _ if !action.like_cron => {}
-        Verdict::Success if is_news => {
-            result.verdict = Verdict::Failure { reason: "it printed output, which is news under cron".to_owned() };
-        }
+        Verdict::Success if is_news => result.verdict = Verdict::Printed,
         // Healthy lines end with all kinds of codes: `grep` with 1, `ls` with 2, `systemctl is-active` with 3, `timeout` with 124. A command
         // that was killed or could not start has another reason.
         Verdict::Failure { reason } | Verdict::Snooze { reason, .. }

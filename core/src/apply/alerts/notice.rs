@@ -1,35 +1,69 @@
 //! Stores and deletes notifications. A notification is stored atomically with the change that causes it.
 
+use crate::alerts::channel::Channel;
 use crate::alerts::notice::{Event, Notification};
+use crate::alerts::problem::find_receivers;
 use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
+use crate::ids::RunId;
 use crate::limits;
-use crate::run::Run;
+use crate::run::reason::RunReason;
+use crate::run::{Run, RunState};
 use crate::tables::Key;
-use crate::task::{NotifyRule, TaskStatus};
+use crate::task::{FLAPPING_GAP_MS_MAX, NotifyRule, NotifyTarget, TaskStatus};
+
+/// Number of earlier runs that decide whether output is news. A task that prints now and then is not announced each time.
+const PRINTING_RUNS_MAX: usize = 60;
 
 impl ApplyContext<'_> {
-    /// Stores a notification that a run has ended, for each receiver that subscribes to the end of every run.
+    /// Stores a notification that a run has ended, for each receiver that subscribes to the end of every run. If the task has begun to
+    /// print, the receivers of its problems get one too, except for pagers: output is no incident.
     pub(crate) fn notify_of_end(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
         for rule in &status.policy.notify {
             let NotifyRule::End(to) = rule else { continue };
-            let event = Event::End {
-                state: run.state,
-                reason: run.reason.clone(),
-                exit_code: run.exit_code,
-                attempts: run.attempts_count,
-                scheduled_at: run.scheduled_at,
-            };
-            self.notify(&Notification {
-                to: to.clone(),
-                namespace: status.namespace.clone(),
-                at: self.now(),
-                event,
-                report: Report::for_run(&self.staged, run, Incident::RunEnded(RunSummary::new(run, self.now())))?,
-            });
+            self.notify_of_run(to.clone(), run, Incident::RunEnded)?;
         }
+        if run.reason == RunReason::Printed && !self.has_printed_before(run.id)? {
+            for to in find_receivers(&self.staged, &status.namespace, &status.policy.notify)? {
+                let channel = to.channel().map(|name| Channel::read(&self.staged, name)).transpose()?.flatten();
+                if channel.is_none_or(|channel| !channel.format.tracks_incidents()) {
+                    self.notify_of_run(to, run, Incident::Printed)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the successful run before `id` has printed output, or another recent one has.
+    fn has_printed_before(&self, id: RunId) -> Result<bool, StorageFault> {
+        let recent = Some(self.now().plus_millis(-FLAPPING_GAP_MS_MAX));
+        for number in (1..id.number).rev().take(PRINTING_RUNS_MAX) {
+            match self.find_run(RunId { number, ..id })? {
+                Some(run) if run.reason == RunReason::Printed => return Ok(true),
+                Some(run) if run.state == RunState::Finished && run.ended_at < recent => break,
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+
+    fn notify_of_run(
+        &mut self,
+        to: NotifyTarget,
+        run: &Run,
+        incident: fn(RunSummary) -> Incident,
+    ) -> Result<(), StorageFault> {
+        let event = Event::End {
+            state: run.state,
+            reason: run.reason.clone(),
+            exit_code: run.exit_code,
+            attempts: run.attempts_count,
+            scheduled_at: run.scheduled_at,
+        };
+        let report = Report::for_run(&self.staged, run, incident(RunSummary::new(run, self.now())))?;
+        self.notify(&Notification { to, namespace: run.namespace.clone(), at: self.now(), event, report });
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use crate::ids::TaskId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
-use crate::task::{FLAPPING_GAP_MS_MAX, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{ScheduleKind, TaskState, TaskStatus};
 
 /// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX` are dropped, and the leader proposes
 /// them again.
@@ -192,20 +192,9 @@ impl ApplyContext<'_> {
             return self.announce_problem(Problem::new(id, report(1), self.now()));
         };
         problem.reports += 1;
-        let new = report(problem.reports);
-        // A job that always prints has its problem open, which must not hide a real failure. That failure is announced, and then stays in
-        // the report for a while, so that the next one is not announced again.
-        let (was_output, is_output) = (problem.report.is_about_output(), new.is_about_output());
-        if is_output && !was_output && self.now().millis_since(problem.reported_at).abs() < FLAPPING_GAP_MS_MAX {
-            return Ok(());
-        }
-        problem.report = new;
+        problem.report = report(problem.reports);
         problem.reported_at = self.now();
-        let is_worse = was_output && !is_output;
-        if is_worse {
-            problem.receivers.clear();
-        }
-        if is_worse || problem.has_doubled() {
+        if problem.has_doubled() {
             return self.announce_problem(problem);
         }
         self.put(&id.key(), &problem);

@@ -246,6 +246,10 @@ impl EndingAttempt<'_, '_> {
                 self.store_large_result(&result.result);
                 self.end_run(RunState::Finished, RunReason::None)
             }
+            (Verdict::Printed, _) => {
+                self.end(AttemptEnd::Success);
+                self.end_run(RunState::Finished, RunReason::Printed)
+            }
             (Verdict::Failure { reason }, _) => self.fail_try(reported(reason), None),
             (Verdict::Retry { delay_ms, reason }, _) => self.fail_try(reported(reason), Some(*delay_ms)),
             (Verdict::Unfit { reason }, _) => self.pass_to_other_release(session, truncate_reason(reason).to_owned()),

@@ -62,6 +62,7 @@ fn job_debug_omits_secret_values_and_unknown_rules_are_refused() {
 fn results_round_trip_and_long_output_keeps_its_end() {
     let verdicts = [
         Verdict::Success,
+        Verdict::Printed,
         Verdict::Failure { reason: "exit code 3".into() },
         Verdict::Snooze { delay_ms: 9, reason: "busy".into() },
         Verdict::Cancelled,
