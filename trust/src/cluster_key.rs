@@ -283,6 +283,10 @@ fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
             "the certificate's subject is too complex; use each kind of part once, as in `O=Example, CN=Scheduler`";
         return refuse(problem.to_owned());
     }
+    // rcgen 0.14.12 also panics on some types of attributes. Those that names really use lie in the arcs up to 2.25.
+    if kinds.iter().any(|kind| kind.as_bytes().first().is_none_or(|arcs| *arcs > 2 * 40 + 25)) {
+        return refuse("the certificate's subject has a part of an unknown kind".to_owned());
+    }
     let gap = parsed.windows(2).position(|pair| pair[0].issuer().as_raw() != pair[1].subject().as_raw());
     match gap {
         Some(index) => refuse(format!("certificate {} is not from the issuer of certificate {}", index + 2, index + 1)),
@@ -294,6 +298,17 @@ fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
 mod tests {
     use super::*;
     use pem::Pem;
+
+    #[test]
+    fn subject_may_have_only_usual_kinds_of_parts() {
+        for (kind, is_accepted) in [([2, 5, 4, 5], true), ([2, 27, 1, 1], false)] {
+            let (key, mut params) = (KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            params.distinguished_name.push(rcgen::DnType::CustomDnType(kind.to_vec()), "a");
+            let certificate = params.self_signed(&key).unwrap().der().clone();
+            assert_eq!(check_chain(&[certificate], &key).is_ok(), is_accepted, "{kind:?}");
+        }
+    }
 
     #[test]
     fn clients_of_the_old_key_accept_its_successor() {
