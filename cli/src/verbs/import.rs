@@ -130,8 +130,8 @@ fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
     let (namespace, users) = (shell_quote(namespace), shell_quote(&Vec::from_iter(users).join(",")));
     format!(
         "\nThe users of these jobs need two permissions. Both replace the list, so add the users that are allowed already:\n  \
-         schedcli namespace set {namespace} --users {users}   (by an admin; `any` does not include root)\n  \
-         sudo schedworker setup --allow-users {users}   (by the owner of each machine)\n"
+         schedcli namespace set {namespace} --users {users}   (by an admin)\n  \
+         sudo schedworker setup --allow-users {users}   (on each machine; `schednode setup` on a node)\n"
     )
 }
 
@@ -213,7 +213,9 @@ fn leave_alone_if_needed(job: &mut Job, args: &Import) {
     } else if job.task.is_some() && job.may_be_idle {
         job.skip(format!("stays there: {}", job.differences.join("; ")));
     } else if job.task.is_some() && !job.left_out.is_empty() {
-        job.skip(format!("stays there, because a task would lose {}", job.left_out.join("; ")));
+        let lost = job.left_out.join("; ");
+        let advice = if lost.contains("OnBootSec") { "; a timer with only OnCalendar can move" } else { "" };
+        job.skip(format!("stays there, because a task would lose {lost}{advice}"));
     }
 }
 

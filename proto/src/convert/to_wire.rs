@@ -461,6 +461,12 @@ fn run_state_reason(run: &Run, state: RunState) -> String {
         _ if run.has_started_offline() && run.reason == RunReason::None => "started without the cluster".to_owned(),
         _ if run.has_started_offline() => format!("{} (started without the cluster)", run.reason),
         _ if run.reason != RunReason::None => run.reason.to_string(),
+        // Only commands have a usage. The code of an HTTP request is its status.
+        (RunState::Finished, _) if run.attempts.last().is_some_and(|attempt| attempt.usage.is_some()) => run
+            .exit_code
+            .filter(|code| *code != 0)
+            .map(|code| format!("exit code {code} counts as a success"))
+            .unwrap_or_default(),
         (RunState::Expanded, _) => run.children.unwrap_or_default().to_string(),
         (RunState::Pending(Ready), _) if !wanted.is_empty() => format!("waiting for a worker{wanted}"),
         (RunState::Pending(Paused), _) => "waiting for its task to be resumed".to_owned(),

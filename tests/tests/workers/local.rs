@@ -84,6 +84,9 @@ fn command_like_cron_fails_by_its_exit_code_only_if_it_prints() {
             let argv = ["/bin/sh", "-c", script].map(str::to_owned);
             let task = cluster.enqueue_command(&["--like-cron", "--env", variable], &argv).await?;
             cluster.wait_for_state(&task.to_string(), state, EVENT_TIMEOUT).await.context(script)?;
+            let runs = cluster.cli_ok(&["runs", &task.to_string()]).await?;
+            ensure!(runs.contains("printed output") == script.starts_with("du"), "{runs}");
+            ensure!(runs.contains("exit code 75") == (script == "exit 75"), "{runs}");
         }
         Ok(())
     });
