@@ -20,6 +20,8 @@ enum Mutant {
     NoConfirmation,
     NoGrant,
     NoSendTime,
+    /// An entry confirms a poll even if it was appended before the poll arrived.
+    EarlierEntry,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -49,8 +51,17 @@ struct Answer {
     recorded: [bool; ATTEMPTS],
 }
 
+/// An entry or heartbeat of the first leader. The replies of its followers may arrive after it has been deposed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Entry {
+    Appended,
+    OnQuorum,
+}
+
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct State {
+    /// The entry that may confirm the newest poll.
+    entry: Option<Entry>,
     run: Run,
     /// The run in the tables of a deposed leader.
     deposed: Option<Run>,
@@ -84,6 +95,9 @@ enum Step {
     Send,
     ConfirmNewest,
     ConfirmOlder,
+    Append,
+    Replicate,
+    AnswerByEntry,
     Record(usize, Held),
     Answer,
     AnswerAsDeposed,
@@ -122,6 +136,7 @@ impl Polling {
 
     fn send(&self, state: &mut State) {
         (state.newest, state.age, state.is_confirmed) = (Some(state.held), 0, false);
+        state.entry = state.entry.filter(|_| self.mutant == Mutant::EarlierEntry);
         let listed = (0..ATTEMPTS).filter_map(|token| Some((token, state.held[token]?)));
         state.reports.extend(listed.filter(|(_, held)| *held != Held::Running));
         if self.mutant != Mutant::OlderAnswers {
@@ -150,6 +165,7 @@ impl Model for Polling {
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
         steps.extend([Step::Tick, Step::Elect, Step::Assign, Step::AssignElsewhere, Step::Grant, Step::Expire]);
         steps.extend([Step::Send, Step::ConfirmNewest, Step::ConfirmOlder, Step::Answer, Step::AnswerAsDeposed]);
+        steps.extend([Step::Append, Step::Replicate, Step::AnswerByEntry]);
         steps.extend(state.reports.iter().map(|(token, held)| Step::Record(*token, *held)));
         steps.extend(state.answers.iter().copied().map(Step::Use));
         steps.extend((0..ATTEMPTS).map(Step::Finish));
@@ -176,6 +192,14 @@ impl Model for Polling {
             (Step::Send, _) => self.send(&mut new),
             (Step::ConfirmNewest, _) => (new.silence, new.is_confirmed) = (0, true),
             (Step::ConfirmOlder, _) => new.silence = 0,
+            (Step::Append, _) if old.entry.is_none() => new.entry = Some(Entry::Appended),
+            (Step::Replicate, _) if old.entry.is_some() && old.deposed.is_none() => new.entry = Some(Entry::OnQuorum),
+            (Step::AnswerByEntry, run) if old.entry == Some(Entry::OnQuorum) => {
+                new.answers.extend(self.answer(old, old.deposed.unwrap_or(run)));
+                if old.deposed.is_none() {
+                    new.silence = 0;
+                }
+            }
             (Step::Record(token, held), run) => {
                 new.recorded[token] = true;
                 if [Run::Assigned(token), Run::Running(token), Run::Lost(token)].contains(&run) {
@@ -232,6 +256,8 @@ fn removing_any_rule_of_polls_violates_a_property() {
     for (at_most_once, mutant, promise) in [
         (true, Mutant::OlderAnswers, ONE_START_PER_TOKEN),
         (true, Mutant::NoConfirmation, ONE_START_PER_TOKEN),
+        (true, Mutant::EarlierEntry, ONE_START_PER_TOKEN),
+        (false, Mutant::EarlierEntry, NO_OVERLAP),
         (true, Mutant::NoGrant, ONE_START),
         (false, Mutant::NoConfirmation, NO_OVERLAP),
         (false, Mutant::NoSendTime, NO_OVERLAP),
