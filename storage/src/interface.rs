@@ -129,6 +129,14 @@ pub trait LogStore: Send + Sync {
 
     /// Returns statistics since the log was opened.
     fn stats(&self) -> LogStats;
+
+    /// Writes the buffers to files, and frees their memory. Blocks.
+    ///
+    /// # Errors
+    /// Returns an error if the database has failed.
+    fn release_memory(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// Statistics since the log was opened.
@@ -177,6 +185,14 @@ pub trait StateStore: Send + Sync {
     /// Returns an error if the database has failed.
     fn compact(&self, _has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
         Ok(Vec::new())
+    }
+
+    /// Writes the buffers to files, and frees their memory. Blocks.
+    ///
+    /// # Errors
+    /// Returns an error if the database has failed.
+    fn release_memory(&self) -> Result<()> {
+        Ok(())
     }
 }
 

@@ -63,6 +63,11 @@ impl LogDb {
         Ok(())
     }
 
+    pub(super) fn flush(&self) -> Result<()> {
+        let families = [&self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, &self.cf(LOG_META_COLUMN_FAMILY)?];
+        self.db.flush_cfs_opt(&families, &Default::default()).map_err(|e| self.convert_error("flush the log", &e))
+    }
+
     /// Reads the log summary stored by the last write.
     pub(super) fn read_summary(&self) -> Result<LogSummary> {
         self.read_meta(KEY_SUMMARY, Kind::LogStanding)

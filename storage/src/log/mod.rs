@@ -255,6 +255,11 @@ impl LogStore for RocksLog {
         self.log.disk.damaged_error(format!("log entry {index}: {problem}"))
     }
 
+    fn release_memory(&self) -> Result<()> {
+        self.log.state.lock().tail.shrink();
+        self.log.disk.flush()
+    }
+
     fn stats(&self) -> LogStats {
         *self.log.stats.lock()
     }

@@ -6,6 +6,8 @@ use std::collections::VecDeque;
 
 /// Memory per entry in addition to its bytes.
 const ENTRY_OVERHEAD: usize = 64;
+/// Size of the entries that [`Tail::shrink`] keeps.
+const SHRUNK_BYTES_MAX: usize = 64 << 10;
 
 struct Entry {
     bytes: Bytes,
@@ -20,6 +22,8 @@ pub(super) struct Tail {
     entries: VecDeque<Entry>,
     bytes: usize,
     bytes_max: usize,
+    /// Sequence number of the last durable write.
+    durable_write: u64,
 }
 
 fn memory_bytes(entry: &Entry) -> usize {
@@ -29,7 +33,7 @@ fn memory_bytes(entry: &Entry) -> usize {
 impl Tail {
     /// Creates an empty tail. `next` is the index that the next log entry will have.
     pub(super) fn new(next: u64, bytes_max: usize) -> Self {
-        Self { next, entries: VecDeque::new(), bytes: 0, bytes_max }
+        Self { next, entries: VecDeque::new(), bytes: 0, bytes_max, durable_write: 0 }
     }
 
     /// Returns the index after the last entry of the log.
@@ -85,8 +89,18 @@ impl Tail {
 
     /// Evicts the oldest durable entries until the size limit is met.
     pub(super) fn evict(&mut self, durable_write: u64) {
-        while self.bytes > self.bytes_max
-            && self.entries.front().is_some_and(|e| e.write <= durable_write)
+        self.durable_write = durable_write;
+        self.evict_down_to(self.bytes_max);
+    }
+
+    /// Evicts all durable entries except the newest few, which may not be applied yet.
+    pub(super) fn shrink(&mut self) {
+        self.evict_down_to(SHRUNK_BYTES_MAX);
+    }
+
+    fn evict_down_to(&mut self, bytes_max: usize) {
+        while self.bytes > bytes_max
+            && self.entries.front().is_some_and(|e| e.write <= self.durable_write)
             && let Some(entry) = self.entries.pop_front()
         {
             self.bytes -= memory_bytes(&entry);

@@ -119,7 +119,7 @@ impl StateDb {
         decode_applied(&self.folder, bytes)
     }
 
-    fn flush(&self) -> Result<()> {
+    pub(super) fn flush(&self) -> Result<()> {
         let names = Table::ALL.iter().map(|t| t.name()).chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
         let cfs = names.map(|name| self.cf(name)).collect::<Result<Vec<_>>>()?;
         let cfs: Vec<&&ColumnFamily> = cfs.iter().collect();

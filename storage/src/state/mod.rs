@@ -163,6 +163,12 @@ impl StateStore for RocksState {
         self.inner.write_buffers_to_database()?.compact(has_room)
     }
 
+    fn release_memory(&self) -> Result<()> {
+        // Write twice, because views read the two newest buffers.
+        self.inner.write_buffers_to_database()?;
+        self.inner.write_buffers_to_database()?.flush()
+    }
+
     fn nonblocking_view(&self) -> Option<StateView> {
         let writer = &self.inner.writing.lock().0;
         let must_wait = writer.is_flush_in_progress() && self.is_write_buffer_full(writer);
