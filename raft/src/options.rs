@@ -32,16 +32,16 @@ pub const FATAL_EXIT_CODE: i32 = 70;
 
 /// Default heartbeat interval. Most of an idle node's work comes from heartbeats and from the Raft timer that is derived from this
 /// interval.
-pub const HEARTBEAT_MS_DEFAULT: u64 = 75;
+pub const HEARTBEAT_MS_DEFAULT: u64 = 200;
 /// Default bounds of the election timeout.
 ///
 /// A follower first waits for the leader's lease to expire, which takes as long as the upper bound. Then it waits for its own random
 /// timeout. So an election begins 750 to 1000 ms after the last heartbeat (before 850 ms in half of all cases), and takes some tens of
 /// milliseconds.
 ///
-/// Ten heartbeats fit into this wait, as in etcd. The margin is needed because, on two busy cores, a heartbeat can be late by 100 ms or
-/// more. A single follower that missed all ten heartbeats cannot depose the leader, because the pre-vote succeeds only if a majority missed
-/// them.
+/// A heartbeat may thus be half a second late. The margin is needed because, on two busy cores, it can be late by 100 ms or more. More
+/// frequent heartbeats would add little, because TCP delivers them in order. A single follower that hears nothing cannot depose the leader,
+/// because the pre-vote succeeds only if a majority has heard nothing.
 ///
 /// The timeout is random so that two followers do not become candidates at once, which would cost another timeout. On a busy machine, all
 /// these times grow up to fourfold (`election.rs`).
@@ -164,8 +164,8 @@ impl Options {
             check_address(option, address)?;
         }
         check_name(&self.name)?;
-        if self.heartbeat_ms == 0 || self.election_timeout_ms_min < 3 * self.heartbeat_ms {
-            return bad("election_timeout_ms_min", "must be at least three heartbeats, and a heartbeat at least 1 ms");
+        if self.heartbeat_ms == 0 || self.election_timeout_ms_min <= self.heartbeat_ms {
+            return bad("election_timeout_ms_min", "must be more than a heartbeat, and a heartbeat at least 1 ms");
         }
         if self.election_timeout_ms_max <= self.election_timeout_ms_min {
             return bad("election_timeout_ms_max", "must be more than election_timeout_ms_min");

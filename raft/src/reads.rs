@@ -19,6 +19,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Pause between two checks of whether this node has caught up with the leader.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
+/// How long a follower's read waits for its tables before it asks the leader once more.
+const SECOND_ROUND_DELAY: Duration = Duration::from_millis(30);
 
 impl ReadReceivers {
     /// Starts the tasks that run quorum rounds for the queued reads until the replica stops.
@@ -36,8 +38,19 @@ pub(crate) async fn read_barrier(core: &RaftGroup) -> Result<(), ProposeError> {
             return Ok(());
         };
         let mut applied = core.board.applied.subscribe();
-        let reached = applied.wait_for(|applied| applied.index >= index).await;
-        reached.map(drop).map_err(|_| ProposeError::Stopped)
+        // The quorum round tells a follower only of commits whose entries it had acknowledged by then. If one was still on its way, a
+        // second round brings the commit sooner than the leader would.
+        let ask_again = async {
+            tokio::time::sleep(SECOND_ROUND_DELAY).await;
+            if !core.is_leader() {
+                let _ = wait_for_next_read_index(&core.reads.own).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            reached = applied.wait_for(|applied| applied.index >= index) => reached.map(drop).map_err(|_| ProposeError::Stopped),
+            never = ask_again => never,
+        }
     });
     tokio::select! {
         waited = waited => waited.unwrap_or(Err(ProposeError::NotLeader { leader: None })),
@@ -130,6 +143,7 @@ async fn request_read_index(core: &RaftGroup, role: &Role, forward: bool) -> Res
             return request_read_index_from_leader(core, leader).await;
         }
     }
+    core.board.counters.quorum_rounds.add(1);
     // Always start a new quorum round. The leader lease is never used for reads.
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let fresh = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
@@ -145,7 +159,8 @@ async fn request_read_index_from_leader(core: &RaftGroup, leader: &Leader) -> Re
     let unknown = || ProposeError::NotLeader { leader: None };
     let route = core.peers.route(leader.node.0).ok_or_else(unknown)?;
     let mut peer = core.peers.get(leader.node.0).ok_or_else(unknown)?;
-    let reply = peer.control.read_index(ReadIndexRequest { route: Some(route) }).await;
+    let has_watcher = core.factory.pace.has_own_watcher.swap(false, Ordering::Relaxed);
+    let reply = peer.control.read_index(ReadIndexRequest { route: Some(route), has_watcher }).await;
     match reply.map_err(|_| unknown())?.into_inner().outcome {
         Some(Outcome::Read(read)) => Ok(read.last.map(|last| last.index)),
         Some(Outcome::NotLeader(NotLeader { leader: Some(hint) })) => Err(ProposeError::NotLeader {

@@ -35,7 +35,7 @@ use sched_proto::peer::peer_server::PeerServer;
 use sched_storage::{RaftGroupStorage, SnapshotReader, StateView, Storage, StorageError, offload};
 use sched_trust::{KeyHash, Peer};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
@@ -88,6 +88,7 @@ impl Replica {
         core.tasks.spawn(watching::publish_roles(core.clone()));
         core.tasks.spawn(watching::disconnect_removed_members(core.clone()));
         core.tasks.spawn(watching::limit_log_size(core.clone()));
+        core.tasks.spawn(watching::release_memory_when_quiet(core.clone()));
         core.tasks.spawn(proposer::run(core.clone()));
         rounds.start(&core);
         core.tasks.spawn(bootstrap::run(core.clone()));
@@ -161,6 +162,28 @@ impl Replica {
     /// Fails if this node is not the leader, or no quorum confirmed its leadership in time.
     pub async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         reads::confirm_leadership(&self.core).await
+    }
+
+    /// Returns when this node, as the leader of `term`, sent the newest entries or heartbeats that a quorum has acknowledged. For any
+    /// earlier time, that proves as much as [`confirm_leadership`](Self::confirm_leadership), without a message. It is no lease, and says
+    /// nothing about a later time.
+    pub fn confirmed_at(&self, term: u64) -> Option<tokio::time::Instant> {
+        let metrics = self.core.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let sent_at = metrics.last_quorum_acked.filter(|_| metrics.current_term == term)?;
+        // openraft's instant is opaque. The clock is read first here, so the result can only be too early, which is safe.
+        tokio::time::Instant::now().checked_sub(sent_at.elapsed())
+    }
+
+    /// Notes that a caller waits for a change on this node. The next [`read_barrier`](Self::read_barrier) of a follower tells the leader,
+    /// which then holds back neither results nor commits for long. That lasts two seconds.
+    pub fn note_watcher(&self) {
+        self.core.factory.pace.has_own_watcher.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns how long a command that nobody waits for should wait for the next log entry.
+    pub fn batching_delay(&self) -> Duration {
+        self.core.factory.pace.delay()
     }
 
     /// Returns a view of this node's current tables. They may lack entries that are committed but not yet applied here.
@@ -461,6 +484,7 @@ async fn build_core(
         peers: peers.clone(),
         counters: board.counters.clone(),
         log_end: log.watch_last_index(),
+        pace: Arc::default(),
         stop: stop.clone(),
     };
     let config = build_openraft_config(&options)?;
@@ -513,7 +537,7 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         election_timeout_min: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX),
         election_timeout_max: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX) + 1,
         // A follower that has just acknowledged entries needs no heartbeat.
-        heartbeat_min_interval: Some(options.heartbeat_ms * 2 / 3),
+        heartbeat_min_interval: Some(options.heartbeat_ms / 3),
         // Disable openraft's own snapshots and purges, because `watch::limit_log_size` triggers both, based on the log's bytes and entry
         // count.
         snapshot_policy: SnapshotPolicy::Never,
@@ -525,7 +549,7 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         // A leader that restarts must wait for the next election instead of continuing to lead, because it no longer knows the state of its
         // leader lease.
         enable_leader_restore: Some(false),
-        removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms * 2),
+        removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms),
         ..Config::default()
     };
     config.validate().map_err(|e| RaftError::Option { option: "timing", problem: e.to_string() })

@@ -121,6 +121,12 @@ pub struct Metrics {
     pub peer_refused: u64,
     /// Messages that this node sent and peers rejected.
     pub refused_by_peers: u64,
+    /// Messages to followers with entries, or only with a commit index.
+    pub appends_sent: u64,
+    /// Heartbeats to followers, including those of quorum rounds.
+    pub heartbeats_sent: u64,
+    /// Rounds in which this node has asked a quorum to confirm its leadership.
+    pub quorum_rounds: u64,
     /// Synced log writes.
     pub log_syncs: u64,
     /// Total duration of the log writes, in nanoseconds.

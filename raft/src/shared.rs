@@ -64,6 +64,9 @@ counters! {
     snapshots_installed,
     peer_refused,
     refused_by_peers,
+    appends_sent,
+    heartbeats_sent,
+    quorum_rounds,
 }
 
 /// Channels and counters through which the state machine publishes its progress and effects.

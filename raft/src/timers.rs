@@ -91,12 +91,12 @@ impl ElectionTimers {
         Self::new(options.heartbeat_ms, spread)
     }
 
-    /// Updates the elapsed times and returns the state. A gap between two calls counts as at most two heartbeat intervals.
-    /// [`crate::election::run`] calls this once per heartbeat, so a longer gap means that this node itself was stalled.
+    /// Updates the elapsed times and returns the state. A gap between two calls counts as at most two heartbeat intervals, and at most as
+    /// the shortest timeout. [`crate::election::run`] calls this once per heartbeat, so a longer gap means that this node itself stalled.
     fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();
-        let ran = now.duration_since(state.counted_at).min(2 * self.heartbeat);
+        let ran = now.duration_since(state.counted_at).min(self.spread.start.min(2 * self.heartbeat));
         state.counted_at = now;
         state.silence = state.silence.map(|silence| silence + ran);
         state.waited += ran;

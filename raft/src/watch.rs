@@ -17,7 +17,12 @@ use std::time::Duration;
 
 /// Minimum time between two checks of the log's size. The size changes with every entry, and checking after each entry would waste CPU time
 /// on every node.
-const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A node is quiet if its log grows by less than `QUIET_BYTES_MAX` in this time.
+const QUIET_INTERVAL: Duration = Duration::from_secs(5);
+const QUIET_BYTES_MAX: u64 = 32 << 10;
+/// Growth of the log after which a quiet node empties its buffers. With less, it would write many small files.
+const RELEASED_BYTES_MIN: u64 = 1 << 20;
 
 /// Publishes role changes and keeps the peer addresses up to date.
 pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
@@ -132,6 +137,26 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
     tracing::error!(node = fatal.node, group = fatal.group, folder = %fatal.folder, problem = %fatal.problem, "the replica failed");
     core.queue.close();
     (core.options.on_fatal)(&fatal);
+}
+
+/// Empties the write buffers and the cache of the log after a load has ended. Otherwise a node would keep the memory of its busiest hour.
+pub(crate) async fn release_memory_when_quiet(core: Arc<RaftGroup>) {
+    let (mut released, mut previous) = (0, 0);
+    while core.stop.run_until_cancelled(tokio::time::sleep(QUIET_INTERVAL)).await.is_some() {
+        let written = core.log_store.stats().bytes;
+        if written - std::mem::replace(&mut previous, written) < QUIET_BYTES_MAX
+            && written - released >= RELEASED_BYTES_MIN
+        {
+            released = written;
+            let (log, views) = (core.log_store.clone(), core.views.clone());
+            let release =
+                move || log.release_memory().and(views.modify_tables(|| views.state_store().release_memory()));
+            // A warning is enough, because a failed database also fails its next write, which stops the node.
+            if let Ok(Err(error)) = sched_storage::offload(release).await {
+                tracing::warn!(%error, "buffers not flushed");
+            }
+        }
+    }
 }
 
 /// Triggers a snapshot when the log has grown by enough entries or bytes. Then it purges the log, except for a tail of limited size.

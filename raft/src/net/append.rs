@@ -5,6 +5,7 @@
 //! openraft is asked for its next append only when the log has new entries, or after the delay. A read on a follower is not slowed by the
 //! delay, because the read's quorum round carries the commit index.
 
+use super::pace::Pace;
 use super::peers::Client;
 use super::wire::{RpcError, status_to_rpc_error};
 use super::{DIAL_TIMEOUT, wire};
@@ -15,6 +16,7 @@ use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::AppendEntriesRequest;
 use sched_proto::peer::{AppendReply, AppendRequest, Route};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -30,10 +32,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the leader delays sending a new commit index to a follower. Clients that watch for changes through a follower see them with
 /// this extra delay.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
-/// The delay that replaces `COMMIT_DELAY` under steady load. The load is steady while the gaps between entries are shorter than this value.
-/// A longer delay is acceptable then, because the next append carries the commit index anyway.
-const COMMIT_DELAY_UNDER_STEADY_LOAD: Duration = Duration::from_millis(40);
-/// The load counts as steady after this many appends in quick succession. Running a single task causes fewer appends than this.
+/// A follower gets the commit index after this many bytes of entries at the latest, so that a new leader has little to apply.
+const UNANNOUNCED_BYTES_MAX: usize = 256 * 1024;
+/// The load counts as steady after this many appends whose gaps are below the delay of [`Pace`]. That delay then replaces `COMMIT_DELAY`,
+/// because the next append carries the commit index anyway. Running a single task causes fewer appends than this.
 const APPENDS_FOR_STEADY_LOAD_MIN: u32 = 8;
 
 /// An append request that was sent and has not been answered yet.
@@ -53,10 +55,13 @@ struct AppendStream<S, R> {
     bytes: usize,
     /// Index of the last entry of this node's log.
     log_end: watch::Receiver<u64>,
+    pace: Arc<Pace>,
     /// Last entry that was sent.
     sent_end: Option<LogId>,
     /// The commit index that was last announced to the follower, and the time of that announcement.
     announced: Option<(Option<LogId>, Instant)>,
+    /// Size of the entries that were sent since then.
+    unannounced_bytes: usize,
     /// Number of non-empty appends sent in quick succession, and the time of the latest such append.
     streak: (u32, Instant),
     /// Time of the last reply.
@@ -74,6 +79,7 @@ pub(crate) async fn open_stream<'s, S, T>(
     route: Route,
     mut input: S,
     log_end: watch::Receiver<u64>,
+    pace: Arc<Pace>,
     timeout: T,
 ) -> Result<impl Stream<Item = Result<wire::StreamAppendResult, RpcError>> + Send + use<'s, S, T>, RpcError>
 where
@@ -89,7 +95,7 @@ where
     }
     let opened = tokio::time::timeout(DIAL_TIMEOUT * 2, client.append_stream(ReceiverStream::new(requests))).await;
     let inbound = opened.map_err(|_| timeout(DIAL_TIMEOUT * 2))?.map_err(|e| status_to_rpc_error(&e))?.into_inner();
-    let exchange = AppendStream::new(input, outbound, inbound, sent, log_end);
+    let exchange = AppendStream::new(input, outbound, inbound, sent, log_end, pace);
     Ok(stream::unfold((exchange, timeout), |(mut exchange, timeout)| async move {
         let item = exchange.next_reply(&timeout).await?;
         // Stop after any reply that is not an acknowledgement. The follower closes the stream after such a reply, and openraft will open a
@@ -119,6 +125,7 @@ where
         inbound: R,
         first: Option<InFlightAppend>,
         log_end: watch::Receiver<u64>,
+        pace: Arc<Pace>,
     ) -> Self {
         Self {
             input: Some(input),
@@ -126,8 +133,10 @@ where
             inbound,
             bytes: first.as_ref().map_or(0, |sent| sent.bytes),
             log_end,
+            pace,
             sent_end: first.as_ref().and_then(|sent| sent.last),
             announced: None,
+            unannounced_bytes: 0,
             streak: (0, Instant::now()),
             replied_at: Instant::now(),
             ended: first.is_none(),
@@ -162,7 +171,7 @@ where
     }
 
     fn commit_delay(&self) -> Duration {
-        if self.streak.0 < APPENDS_FOR_STEADY_LOAD_MIN { COMMIT_DELAY } else { COMMIT_DELAY_UNDER_STEADY_LOAD }
+        if self.streak.0 < APPENDS_FOR_STEADY_LOAD_MIN { COMMIT_DELAY } else { self.pace.delay() }
     }
 
     fn send(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
@@ -174,7 +183,7 @@ where
         let sent = InFlightAppend::from_request(&request);
         if !request.entries.is_empty() {
             let (count, at) = self.streak;
-            let before = if sent.at < at + COMMIT_DELAY_UNDER_STEADY_LOAD { count } else { 0 };
+            let before = if sent.at < at + self.pace.delay() { count } else { 0 };
             self.streak = (before.saturating_add(1), sent.at);
         }
         match self.announced {
@@ -182,12 +191,14 @@ where
             // once these entries are committed.
             Some((commit, at))
                 if sent.at < at + self.commit_delay()
+                    && self.unannounced_bytes < UNANNOUNCED_BYTES_MAX
                     && request.leader_commit < sent.last
                     && !request.entries.is_empty() =>
             {
                 request.leader_commit = commit;
+                self.unannounced_bytes += sent.bytes;
             }
-            _ => self.announced = Some((request.leader_commit, sent.at)),
+            _ => (self.announced, self.unannounced_bytes) = (Some((request.leader_commit, sent.at)), 0),
         }
         let wire = wire::encode_append_request(None, &request);
         // The channel is never full, because it has room for all in-flight appends. `try_send` therefore fails only if the stream has
@@ -254,7 +265,7 @@ mod tests {
             let ((follower, inbound), (log_end, end)) = (mpsc::channel(8), watch::channel(1));
             let first = Some(InFlightAppend::from_request(&append(0, 1)));
             Self {
-                exchange: AppendStream::new(input.into(), outbound, inbound.into(), first, end),
+                exchange: AppendStream::new(input.into(), outbound, inbound.into(), first, end, Arc::default()),
                 openraft,
                 sent,
                 follower,
@@ -320,7 +331,7 @@ mod tests {
         }
         (1..=last).for_each(|index| assert_eq!(scene.acknowledge(index), Some(index)));
         scene.openraft.try_send(append(last, last)).unwrap();
-        tokio::time::advance(COMMIT_DELAY_UNDER_STEADY_LOAD - COMMIT_DELAY).await;
+        tokio::time::advance(Pace::default().delay() - COMMIT_DELAY).await;
         assert_eq!(scene.next_sent_entry_count(), None);
         tokio::time::advance(COMMIT_DELAY).await;
         assert_eq!(scene.next_sent_entry_count(), Some(0));

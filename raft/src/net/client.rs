@@ -1,6 +1,7 @@
 //! Implements openraft's network interface. openraft can create several clients ([`RaftClient`]) for the same member, each for a different
 //! purpose. These clients share their connections.
 
+use super::pace::Pace;
 use super::peers::{PeerConnections, Peers};
 use super::wire::{RpcError, status_to_rpc_error, unreachable_error};
 use super::{append, snapshot, wire};
@@ -17,14 +18,16 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
-use sched_proto::peer::Route;
+use parking_lot::Mutex;
+use sched_proto::peer::{AppendReply, AppendRequest, Route};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 /// Creates network clients. openraft uses a separate client for each member, and for each purpose for which it contacts that member.
 #[derive(Clone)]
@@ -34,6 +37,7 @@ pub(crate) struct ClientFactory {
     pub(crate) counters: Arc<Counters>,
     /// Index of the last entry of this node's log.
     pub(crate) log_end: watch::Receiver<u64>,
+    pub(crate) pace: Arc<Pace>,
     /// Cancels the append streams at shutdown. Otherwise openraft would wait for outstanding replies, and keep the log open meanwhile.
     pub(crate) stop: CancellationToken,
 }
@@ -44,11 +48,13 @@ pub(crate) struct RaftClient {
     target: u64,
     addresses: MemberInfo,
     heartbeat: bool,
+    /// The stream of heartbeats, while it is open and no reply is outstanding.
+    stream: Mutex<Option<(mpsc::Sender<AppendRequest>, Streaming<AppendReply>)>>,
 }
 
 impl ClientFactory {
     pub(crate) fn create_client(&self, target: u64, addresses: &MemberInfo, heartbeat: bool) -> RaftClient {
-        RaftClient { shared: self.clone(), target, addresses: addresses.clone(), heartbeat }
+        RaftClient { shared: self.clone(), target, addresses: addresses.clone(), heartbeat, stream: Mutex::default() }
     }
 }
 
@@ -111,9 +117,22 @@ impl RaftClient {
         limit: Duration,
     ) -> Result<wire::StreamAppendResult, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
-        let wire = wire::encode_append_request(Some(route), &request);
+        self.shared.counters.heartbeats_sent.add(1);
+        // A failure or timeout drops the stream, so that a late reply is never taken for that of a newer heartbeat.
+        let open = self.stream.lock().take();
         let reply = self.call_with_timeout(RPCTypes::AppendEntries, limit, async {
-            Ok(peer.control.append(wire).await?.into_inner())
+            let ended = || Status::unavailable("the stream of heartbeats has ended");
+            let (requests, mut replies) = if let Some((requests, replies)) = open {
+                requests.try_send(wire::encode_append_request(None, &request)).map_err(|_| ended())?;
+                (requests, replies)
+            } else {
+                let (requests, others) = mpsc::channel(1);
+                let first = stream::iter([wire::encode_append_request(Some(route), &request)]);
+                (requests, peer.control.append(first.chain(ReceiverStream::new(others))).await?.into_inner())
+            };
+            let reply = replies.message().await?.ok_or_else(ended)?;
+            *self.stream.lock() = Some((requests, replies));
+            Ok(reply)
         });
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
         let result =
@@ -161,7 +180,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         self.append_once(request, option.hard_ttl()).await
     }
 
-    /// Sends heartbeats as single calls on the control connection, and entries as one long stream on the log connection.
+    /// Sends heartbeats one at a time on the control connection, and entries as one long stream on the log connection.
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
@@ -177,11 +196,19 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 // Remember the term from the outgoing appends, to check the replies. A single value is enough, because all appends on a
                 // stream come from the same leader.
                 let term = Arc::new(AtomicU64::new(0));
-                let seen = term.clone();
+                let (seen, counters) = (term.clone(), self.shared.counters.clone());
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
+                    counters.appends_sent.add(1);
                     seen.store(request.vote.leader_id().term, Ordering::Relaxed);
                 });
-                let open = append::open_stream(peer.log, route, input, self.shared.log_end.clone(), limit);
+                let open = append::open_stream(
+                    peer.log,
+                    route,
+                    input,
+                    self.shared.log_end.clone(),
+                    self.shared.pace.clone(),
+                    limit,
+                );
                 let opened = self.shared.stop.run_until_cancelled(open).await;
                 let exchange = opened.ok_or_else(|| unreachable_error("this node stops"))??;
                 let (peers, target) = (self.shared.peers.clone(), self.target);

@@ -7,6 +7,7 @@ mod acked;
 pub(crate) mod append;
 pub(crate) mod client;
 pub(crate) mod enroll;
+pub(crate) mod pace;
 pub(crate) mod peers;
 pub(crate) mod refusals;
 pub(crate) mod senders;

@@ -10,6 +10,7 @@ use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
 use crate::membership::bootstrap::current_agreement;
 use crate::membership::join;
 use crate::transport::RemoteEnd;
+use crate::types::{LogId, Vote};
 use crate::{election, reads};
 use futures::{Stream, StreamExt, future, stream};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -152,28 +153,22 @@ impl peer::peer_server::Peer for Service {
         Ok(Response::new(append_stream(core, remote, request.into_inner()).await))
     }
 
-    async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendReply>, Status> {
-        let (core, request) = self.accept(request, |request| &request.route)?;
-        let append = wire::decode_append_request(request)?;
-        core.leader_contacts.fetch_add(1, Ordering::Relaxed);
-        core.timers.record_leader_contact(&append.vote);
-        let (leader, known, is_heartbeat) = (append.vote, append.prev_log_id, append.entries.is_empty());
-        // Pass the request to openraft as a stream with one item, because only its stream API reports the position of a log conflict.
-        let replies = core.stream_append(stream::iter([append])).await;
-        let mut replies = std::pin::pin!(replies);
-        let reply = match tokio::time::timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
-            // Answer the heartbeat here, because openraft does not reply while it waits for the disk. This is safe, because the reply
-            // claims only two things: this node has voted for no other leader, and it has an entry that it already acknowledged.
-            Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
-                return Ok(Response::new(wire::encode_append_reply(&Ok(known))));
-            }
-            Err(_) => tokio::time::timeout(CALL_TIMEOUT, replies.next()).await,
-            reply => reply,
-        };
-        let reply = reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
-        let result =
-            reply.ok_or_else(|| Status::unavailable("consensus has stopped"))?.map_err(|e| fatal_status(&e))?;
-        Ok(Response::new(wire::encode_append_reply(&result)))
+    type AppendStream = Replies;
+
+    async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Replies>, Status> {
+        let (core, remote) = (self.core()?, request_remote(&request)?);
+        let mut inbound = request.into_inner();
+        let first =
+            tokio::time::timeout(CALL_TIMEOUT, inbound.message()).await.unwrap_or(Ok(None))?.unwrap_or_default();
+        let from = check_receiver(&core, first.route.as_ref())?.from;
+        let mut heartbeats = HeartbeatStream { service: self.clone(), remote, from, accepted: None };
+        let reply = heartbeats.answer(first).await?;
+        let others = stream::try_unfold((inbound, heartbeats), |(mut inbound, mut heartbeats)| async move {
+            let Some(request) = inbound.message().await? else { return Ok(None) };
+            Ok(Some((heartbeats.answer(request).await?, (inbound, heartbeats))))
+        });
+        let replies = stream::iter([Ok(reply)]).chain(others).take_until(core.stop.clone().cancelled_owned());
+        Ok(Response::new(Box::pin(replies)))
     }
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
@@ -223,7 +218,11 @@ impl peer::peer_server::Peer for Service {
 
     async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
         use peer::read_index_reply::Outcome;
-        let (core, _) = self.accept(request, |request| &request.route)?;
+        let (core, request) = self.accept(request, |request| &request.route)?;
+        if request.has_watcher {
+            core.factory.pace.record_follower_watcher();
+            core.queue.flush();
+        }
         let outcome = match reads::read_index_for_peer(&core).await {
             Ok(index) => {
                 // The term need not be exact. Only the index matters, because all nodes apply the same entries up to a committed index.
@@ -244,6 +243,49 @@ impl peer::peer_server::Peer for Service {
         // The sender need not be a member, because a removed node uses this call to ask whether it is still a member.
         let sender = check_sender(&core, &remote, route.from)?;
         Ok(Response::new(join::handle_request(&core, &sender, &request).await))
+    }
+}
+
+/// The follower's end of a stream of heartbeats.
+struct HeartbeatStream {
+    service: Service,
+    remote: RemoteEnd,
+    from: u64,
+    /// Leader, log position and commit index of the last heartbeat that openraft has accepted.
+    accepted: Option<(Vote, Option<LogId>, Option<LogId>)>,
+}
+
+impl HeartbeatStream {
+    async fn answer(&mut self, request: AppendRequest) -> Result<AppendReply, Status> {
+        let core = self.service.core()?;
+        // Check membership for every message, because the sender may be removed from the cluster while the stream is open.
+        check_member(&core, &self.remote, self.from)?;
+        let append = wire::decode_append_request(request)?;
+        core.leader_contacts.fetch_add(1, Ordering::Relaxed);
+        core.timers.record_leader_contact(&append.vote);
+        let (leader, known, is_heartbeat) = (append.vote, append.prev_log_id, append.entries.is_empty());
+        let content = is_heartbeat.then_some((leader, known, append.leader_commit));
+        // An idle leader repeats the same heartbeat, which tells openraft nothing new.
+        if is_heartbeat && content == self.accepted && core.timers.is_following(&leader) {
+            return Ok(wire::encode_append_reply(&Ok(known)));
+        }
+        // Pass the request to openraft as a stream with one item, because only its stream API reports the position of a log conflict.
+        let replies = core.stream_append(stream::iter([append])).await;
+        let mut replies = std::pin::pin!(replies);
+        let reply = match tokio::time::timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
+            // Answer the heartbeat here, because openraft does not reply while it waits for the disk. This is safe, because the reply
+            // claims only two things: this node has voted for no other leader, and it has an entry that it already acknowledged.
+            Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
+                return Ok(wire::encode_append_reply(&Ok(known)));
+            }
+            Err(_) => tokio::time::timeout(CALL_TIMEOUT, replies.next()).await,
+            reply => reply,
+        };
+        let reply = reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
+        let result =
+            reply.ok_or_else(|| Status::unavailable("consensus has stopped"))?.map_err(|e| fatal_status(&e))?;
+        self.accepted = content.filter(|_| result.is_ok());
+        Ok(wire::encode_append_reply(&result))
     }
 }
 

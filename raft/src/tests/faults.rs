@@ -68,20 +68,20 @@ async fn misrouted_messages_are_refused() {
         assert_refused(client.pre_vote(request.clone()).await.unwrap_err());
         assert_refused(client.vote(request).await.unwrap_err());
         let append = peer::AppendRequest { route: bad.clone(), ..Default::default() };
-        assert_refused(client.append(append.clone()).await.unwrap_err());
+        assert_refused(client.append(futures::stream::iter([append.clone()])).await.unwrap_err());
         let mut replies = client.append_stream(tokio_stream::iter([append])).await.unwrap().into_inner();
         assert_refused(replies.message().await.unwrap_err());
         let head = peer::SnapshotHead { route: bad.clone(), ..Default::default() };
         let part = peer::SnapshotPart { part: Some(peer::snapshot_part::Part::Head(head)) };
         assert_refused(client.snapshot(tokio_stream::iter([part])).await.unwrap_err());
-        let read = peer::ReadIndexRequest { route: bad.clone() };
+        let read = peer::ReadIndexRequest { route: bad.clone(), has_watcher: false };
         assert_refused(client.read_index(read).await.unwrap_err());
     }
     // A valid route with invalid content is refused, and the node keeps running.
     let entries = vec![bytes::Bytes::from_static(b"no record")];
     let append =
         peer::AppendRequest { route: Some(good.clone()), ballot: ballot(1, 5, true), entries, ..Default::default() };
-    assert_eq!(client.append(append).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(client.append(futures::stream::iter([append])).await.unwrap_err().code(), Code::InvalidArgument);
     let vote = peer::VoteRequest { route: Some(good), ballot: ballot(9, 6, false), last: None, transfer: false };
     assert_eq!(client.vote(vote).await.unwrap_err().code(), Code::InvalidArgument, "a candidate asks for itself");
     assert!(replica.metrics().peer_refused >= 5 * 6);

@@ -88,7 +88,8 @@ impl Network for Tcp {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_concurrent_streams(STREAMS_MAX)
             .max_frame_size(FRAME_BYTES_MAX)
-            .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
+            // Only the dialling side must notice a dead connection soon, because only it can replace the connection.
+            .http2_keepalive_interval(Some(5 * KEEP_ALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());

@@ -26,7 +26,7 @@ use tonic::transport::Error;
 use tower::Service;
 
 /// Streaming calls. All others have one message in each direction.
-const STREAMING_METHODS: [&str; 4] = ["AppendStream", "Snapshot", "Connect", "Logs"];
+const STREAMING_METHODS: [&str; 5] = ["Append", "AppendStream", "Snapshot", "Connect", "Logs"];
 /// Time without a link after which keep-alive closes a connection.
 pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 

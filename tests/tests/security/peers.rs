@@ -119,7 +119,7 @@ async fn attack(node: &Node, key: Fingerprint, name: &[u8], stranger: &Untrusted
     let outcomes = [
         ("pre-vote", peer.pre_vote(vote.clone()).await.map(drop)),
         ("vote", peer.vote(vote).await.map(drop)),
-        ("append", peer.append(append).await.map(drop)),
+        ("append", peer.append(futures::stream::iter([append])).await.map(drop)),
         ("transfer of leadership", peer.transfer_leader(transfer).await.map(drop)),
         ("snapshot", peer.snapshot(stream::iter([snapshot])).await.map(drop)),
     ];

@@ -1,0 +1,35 @@
+//! How long the leader holds back what is not urgent: commands that nobody waits for, and the commit index of followers.
+//!
+//! A message costs far more than a command, so both travel with the next entry. The leader knows its own watchers. A follower reports that
+//! it has some with its reads, and the delay is then short.
+
+use parking_lot::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The usual delay. From four entries a second on, nothing needs a message of its own.
+const DELAY: Duration = Duration::from_millis(250);
+/// The delay while a follower has watchers.
+const DELAY_WITH_WATCHERS: Duration = Duration::from_millis(30);
+/// How long a follower's report of watchers holds.
+const WATCHER_REPORT_LIFETIME: Duration = Duration::from_secs(2);
+
+/// What this node knows about watchers on followers.
+#[derive(Default)]
+pub(crate) struct Pace {
+    /// Whether this node has a watcher that it has not reported yet.
+    pub(crate) has_own_watcher: AtomicBool,
+    watched_at: Mutex<Option<Instant>>,
+}
+
+impl Pace {
+    pub(crate) fn record_follower_watcher(&self) {
+        *self.watched_at.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn delay(&self) -> Duration {
+        let is_watched = self.watched_at.lock().is_some_and(|at| at.elapsed() < WATCHER_REPORT_LIFETIME);
+        if is_watched { DELAY_WITH_WATCHERS } else { DELAY }
+    }
+}
