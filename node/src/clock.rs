@@ -56,6 +56,18 @@ impl Clock {
         (self.boot)()
     }
 
+    /// Returns the time until the next multiple of `interval` since boot. A multiple that is very near is skipped, because the caller's
+    /// previous timer may have fired a little early by this clock.
+    pub(crate) fn until_tick(&self, interval: Duration) -> Duration {
+        let margin = interval / 50;
+        interval + margin - Duration::from_nanos(((self.since_boot() + margin).as_nanos() % interval.as_nanos()) as u64)
+    }
+
+    /// Waits for the next multiple of `interval` since boot. Periodic checks use this, so that they wake an idle node together.
+    pub(crate) async fn tick(&self, interval: Duration) {
+        tokio::time::sleep(self.until_tick(interval)).await;
+    }
+
     fn boot_ns(&self) -> i64 {
         i64::try_from(self.since_boot().as_nanos()).unwrap_or(i64::MAX)
     }

@@ -256,6 +256,7 @@ pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> 
         .into());
     }
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
+    api.replica.note_watcher();
     api.read_barrier().await?;
     let subject = match call.subject {
         Some(wait_request::Subject::Task(task)) => {

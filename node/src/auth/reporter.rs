@@ -17,7 +17,7 @@ use sched_proto::v1::{BackupRequest, ReportRequest, ReportedBackup};
 use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 /// The calls that this node rejected, and the ids of the access tokens that callers used.
 type UsageReport = (Vec<Refusal>, Vec<u64>);
@@ -29,13 +29,18 @@ const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the leader's reply.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports this node's rejected calls, used tokens and new cluster keys to the current leader. Runs until it is aborted.
+/// Reports this node's rejected calls, used tokens, watchers and new cluster keys to the current leader. Runs until it is aborted.
 pub(crate) async fn run(auth: Arc<Authenticator>) {
     let shared = &auth.shared;
     let mut notes = UsageReport::default();
     let mut notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
     loop {
-        sleep(KEY_CHECK_INTERVAL).await;
+        shared.clock.tick(KEY_CHECK_INTERVAL).await;
+        if !shared.watchers.is_empty() && !shared.is_leading() {
+            // A read tells the leader of the watchers. If it fails, they only see changes a little later.
+            shared.replica.note_watcher();
+            let _ = shared.replica.read_barrier().await;
+        }
         // Start a new usage report only after the previous report was delivered, so that reports do not pile up while the leader is
         // unreachable.
         if notes == UsageReport::default() && Instant::now() >= notes_at {
@@ -89,7 +94,7 @@ pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller
                 return;
             }
             drop(shared);
-            sleep(KEY_CHECK_INTERVAL).await;
+            tokio::time::sleep(KEY_CHECK_INTERVAL).await;
         }
     });
     if timeout(ANSWER_TIMEOUT, delivery).await.is_err() {

@@ -51,7 +51,7 @@ pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCert
             plain.replace_certificate(&shared.keys.issuer());
         }
         // The channel's sender lives as long as this node, so `changed` cannot fail.
-        let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
+        let _ = timeout(shared.clock.until_tick(CHECK_INTERVAL), changes.changed()).await;
     }
 }
 

@@ -209,8 +209,13 @@ impl Node {
         let server_stop = CancellationToken::new();
         let folder = &shared.config.data_dir;
         let background = [
-            tokio::spawn(disk::monitor_free_space(shared.disk.clone(), folder.clone())),
-            tokio::spawn(disk::reclaim_space(shared.disk.clone(), folder.clone(), shared.replica.clone())),
+            tokio::spawn(disk::monitor_free_space(shared.clock.clone(), shared.disk.clone(), folder.clone())),
+            tokio::spawn(disk::reclaim_space(
+                shared.clock.clone(),
+                shared.disk.clone(),
+                folder.clone(),
+                shared.replica.clone(),
+            )),
             tokio::spawn(maintain_keys(shared.clone(), web, plain)),
             tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
         ];

@@ -8,6 +8,7 @@
 //! Before it comes to that, the disk is *tight*. The node then frees the space of deleted data. If that is not enough, the leader deletes
 //! the oldest finished calls.
 
+use crate::clock::Clock;
 use crate::offload::offload;
 use sched_raft::Replica;
 use std::path::{Path, PathBuf};
@@ -101,9 +102,9 @@ fn measure(folder: &Path) -> std::io::Result<[u64; 2]> {
 }
 
 /// Frees the space of deleted data whenever the disk is tight, until the node stops.
-pub(crate) async fn reclaim_space(disk: Arc<Disk>, folder: PathBuf, replica: Replica) {
+pub(crate) async fn reclaim_space(clock: Arc<Clock>, disk: Arc<Disk>, folder: PathBuf, replica: Replica) {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        clock.tick(CHECK_INTERVAL).await;
         if !disk.is_tight() {
             disk.tight_rounds.store(0, Ordering::Relaxed);
             continue;
@@ -117,7 +118,7 @@ pub(crate) async fn reclaim_space(disk: Arc<Disk>, folder: PathBuf, replica: Rep
 }
 
 /// Monitors the disk until the node stops.
-pub(crate) async fn monitor_free_space(disk: Arc<Disk>, folder: PathBuf) {
+pub(crate) async fn monitor_free_space(clock: Arc<Clock>, disk: Arc<Disk>, folder: PathBuf) {
     loop {
         // Offload the check, because a hanging disk would block the thread.
         let path = folder.clone();
@@ -133,7 +134,7 @@ pub(crate) async fn monitor_free_space(disk: Arc<Disk>, folder: PathBuf) {
             }
             Err(_) => {}
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        clock.tick(CHECK_INTERVAL).await;
     }
 }
 

@@ -39,6 +39,10 @@ impl Watchers {
         self.watch(run.id.task, run.call.is_some().then_some(run.id.number))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_task.lock().is_empty()
+    }
+
     /// Whether a run or its task has a watcher on this node.
     pub(crate) fn is_watched(&self, run: RunId) -> bool {
         let by_task = self.by_task.lock();

@@ -3,6 +3,7 @@
 
 mod backlogs;
 mod command_line;
+mod costs;
 mod daemon;
 mod expensive;
 mod garbage;

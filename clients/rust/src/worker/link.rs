@@ -36,7 +36,8 @@ const ADDRESSES_MAX: usize = 64;
 /// Timeout for the leader to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval and timeout of the HTTP/2 pings that detect a dead peer.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(4));
+/// The interval is longer than that of heartbeats, so a healthy connection needs no pings.
+const KEEPALIVE: (Duration, Duration) = (Duration::from_millis(2500), Duration::from_secs(4));
 /// Maximum size of a message from the leader. A message can carry many runs of up to 64 KiB each.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Size of the HTTP/2 flow control windows. They are large, so that a burst of runs does not wait for window updates.

@@ -18,6 +18,8 @@ use tokio::time::Instant;
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of intervals between polls while the log does not grow and no disk is low.
+const IDLE_POLL_INTERVALS: u32 = 4;
 /// Minimum interval between attempts to hand over leadership. It is long because each attempt causes an election.
 const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry delay for rejected calls. It equals the time that the leader needs to notice that disk space was freed.
@@ -47,7 +49,13 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             tracing::warn!(term = term.number, "low disk space on this leader, handing over leadership");
             term.hand_over().await;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let (applied, is_calm) = (term.replica.metrics().applied_index, term.low_disks.lock().is_empty());
+        for _ in 0..IDLE_POLL_INTERVALS {
+            term.clock.tick(POLL_INTERVAL).await;
+            if !is_calm || term.disk.is_low() || term.replica.metrics().applied_index != applied {
+                break;
+            }
+        }
     }
 }
 

@@ -16,7 +16,6 @@ use sched_raft::Member;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// How often to check whether the members must change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +45,7 @@ struct MembershipState<'a> {
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let (replica, mut logged) = (&term.replica, None);
     loop {
-        sleep(CHECK_INTERVAL).await;
+        term.clock.tick(CHECK_INTERVAL).await;
         let mut set = None;
         if let Some(own) = term.stateful_set.get() {
             let replicas = own.replicas().await;

@@ -9,7 +9,6 @@ use sched_core::tables::SchedulerMetadata;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// How often to check which feature level the members support.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -17,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks regularly whether the feature level can be raised, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
-        sleep(CHECK_INTERVAL).await;
+        term.clock.tick(CHECK_INTERVAL).await;
         let Ok(supported) = highest_common_feature_level(&term) else {
             continue;
         };

@@ -21,7 +21,6 @@ use sched_core::{StorageFault, Timestamp};
 use sched_worker::executors::on_behalf_of;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// How often to check for sources that are due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,7 +40,7 @@ struct DueCalendar {
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut turns = Shares::default();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        term.clock.tick(CHECK_INTERVAL).await;
         loop {
             let due = next_due_calendar(&term.replica.view(), &turns).or_stop();
             let Some(due) = due else { break };

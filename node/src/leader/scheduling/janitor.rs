@@ -49,7 +49,7 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
         }
         // There is no need to log a panic here, because `offload` has already logged it.
         let Some([expired, oldest]) = planned.ok().and_then(StopOnFault::or_stop) else {
-            sleep(IDLE_INTERVAL).await;
+            shared.clock.tick(IDLE_INTERVAL).await;
             continue;
         };
         let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
@@ -62,10 +62,10 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
                 }
                 sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
             }
-            Ok(_) => sleep(IDLE_INTERVAL).await,
+            Ok(_) => shared.clock.tick(IDLE_INTERVAL).await,
             Err(e) => {
                 tracing::info!(error = %e, "retention postponed");
-                sleep(IDLE_INTERVAL).await;
+                shared.clock.tick(IDLE_INTERVAL).await;
             }
         }
     }
@@ -74,7 +74,7 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
 /// Deletes surplus calls until the leader's term ends.
 pub(crate) async fn limit_calls(term: Arc<LeaderTerm>) {
     loop {
-        sleep(CALL_COUNT_INTERVAL).await;
+        term.clock.tick(CALL_COUNT_INTERVAL).await;
         let (view, now) = (term.replica.view(), term.clock.now());
         let needs_space = term.disk.stays_tight() || !term.low_disks.lock().is_empty();
         let planned = offload(move || excess_calls(&view, now, needs_space).or_stop()).await;

@@ -58,7 +58,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
             recompute_run_times(&term, TaskSelection::Moving).await;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        term.clock.tick(CHECK_INTERVAL).await;
     }
 }
 

@@ -11,6 +11,7 @@ use sched_core::command::Command;
 use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
 /// How often to check for expired leases. If a worker has missed a heartbeat, each check also asks a quorum to confirm this node's
 /// leadership.
@@ -20,18 +21,24 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// rack of workers takes only a few entries.
 const CONCURRENT_EXPIRIES_MAX: usize = 256;
 
-/// Minimum time between two quorum checks for heartbeats, so that one check covers many workers. An urgent heartbeat skips this wait.
-const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// How long a worker's heartbeat waits for the usual messages between nodes, before it gets a quorum round. An urgent one does not wait.
+const CONFIRM_DELAY: Duration = Duration::from_millis(300);
 
-/// Confirms worker heartbeats in batches, with one quorum check per batch. The check starts after the heartbeats were received, so a
+/// Confirms worker heartbeats in batches. That takes a quorum's replies to messages that were sent after the heartbeat arrived, so a
 /// deposed leader cannot extend a lease.
 pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
+    let mut is_urgent = false;
     loop {
-        term.registry.beat.notified().await;
-        let beats = term.registry.take_heartbeats();
-        if beats.is_empty() {
+        let Some(since) = term.confirm_proven_heartbeats() else {
+            term.registry.beat.notified().await;
+            is_urgent = false;
+            continue;
+        };
+        if !std::mem::take(&mut is_urgent) && since.elapsed() < CONFIRM_DELAY {
+            is_urgent = timeout_at(since + CONFIRM_DELAY, term.registry.urgent_beat.notified()).await.is_ok();
             continue;
         }
+        let beats = term.registry.take_heartbeats();
         // Confirm leadership without waiting for the tables to catch up, so that a worker does not lose its lease because the leader
         // applies entries slowly.
         match term.replica.confirm_leadership().await {
@@ -39,7 +46,13 @@ pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
             // Leadership was not confirmed, so do not acknowledge these heartbeats. The workers will send new heartbeats.
             Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
         }
-        let _ = tokio::time::timeout(CONFIRM_INTERVAL_MIN, term.registry.urgent_beat.notified()).await;
+    }
+}
+
+impl LeaderTerm {
+    /// Confirms the heartbeats that need no quorum round any more. Returns since when the remaining ones wait.
+    pub(super) fn confirm_proven_heartbeats(&self) -> Option<Instant> {
+        self.registry.confirm_heartbeats_before(self.replica.confirmed_at(self.number))
     }
 }
 
@@ -48,7 +61,7 @@ pub(crate) async fn expire_sessions(term: Arc<LeaderTerm>) {
     let registry = &term.registry;
     loop {
         let wait = registry.time_until_next_expiry(term.clock.since_boot()).unwrap_or(LEASE_CHECK_INTERVAL);
-        tokio::time::sleep(wait.clamp(RETRY_DELAY, LEASE_CHECK_INTERVAL)).await;
+        tokio::time::sleep(wait.min(term.clock.until_tick(LEASE_CHECK_INTERVAL)).max(RETRY_DELAY)).await;
         if !registry.has_worker_missed_heartbeat(term.clock.since_boot())
             || term.replica.confirm_leadership().await.is_err()
         {

@@ -34,6 +34,8 @@ pub(crate) struct Link {
     waiting_outputs: Pool,
     /// Whether the worker polls. Large arguments are then left out of the queued messages, and are read when a poll is answered.
     pub(super) is_polled: AtomicBool,
+    /// Whether the worker holds back further results until its reports are recorded.
+    pub(crate) awaits_reports: AtomicBool,
     /// What the worker has sent with its newest heartbeat.
     pub(crate) machine: Mutex<Option<MachineStatus>>,
 }
@@ -58,6 +60,7 @@ impl Link {
             next_output: AtomicU64::new(1),
             waiting_outputs: Pool::new(WAITING_OUTPUT_REQUESTS_SHARE),
             is_polled: AtomicBool::new(false),
+            awaits_reports: AtomicBool::new(false),
             machine: Mutex::default(),
         };
         (Arc::new(link), rx)

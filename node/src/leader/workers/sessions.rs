@@ -320,6 +320,10 @@ impl WorkerConnection {
             Ok(position) => position,
             Err(e) => return tracing::warn!(worker = self.worker, error = %e, "invalid message from worker"),
         };
+        // The heartbeat comes first, so that the log entry with the reports confirms it.
+        if let Some(heartbeat) = message.heartbeat {
+            term.registry.record_heartbeat(self.session, &self.link, heartbeat.seq);
+        }
         for request in &message.grant_requests {
             if let Some((run, token)) = self.parse_attempt(Some(request)) {
                 let command = Command::Grant { run, token, session: self.session, position };
@@ -351,9 +355,6 @@ impl WorkerConnection {
             if self.link.machine.lock().replace(machine).is_none_or(|old| old.local_version != version) {
                 term.local_tasks.notify_one();
             }
-        }
-        if let Some(heartbeat) = message.heartbeat {
-            term.registry.record_heartbeat(self.session, &self.link, heartbeat.seq);
         }
     }
 

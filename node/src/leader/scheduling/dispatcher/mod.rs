@@ -20,10 +20,12 @@ use futures::{FutureExt, StreamExt};
 use ready::{PlannedAssignment, ReadyList};
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::limits::{ENTRY_BYTES_MAX, RESULT_BYTES_MAX};
+use sched_core::run::Verdict;
 use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_raft::ProposeError;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
@@ -41,7 +43,7 @@ const BATCHES_IN_FLIGHT_MAX: usize = 4;
 const DEFERRED_BATCHES_MAX: usize = 256;
 /// If two batches start within this time of each other, workers' results count as frequent. The dispatcher may delay results only while
 /// they are frequent. The delay lets several results share a log entry.
-const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(100);
+const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between full scans of the ready list. Normally, effects from `apply` announce every ready run. The scan is a safety net in case
 /// an effect is missing.
 const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
@@ -142,6 +144,12 @@ fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Res
         }
     }
     Ok(false)
+}
+
+/// Whether neither a next try nor the worker's further results wait for this report.
+fn can_wait_long(report: &Report) -> bool {
+    matches!(&report.item.command, Command::Complete { result, .. } if result.verdict == Verdict::Success)
+        && !report.link.awaits_reports.load(Ordering::Relaxed)
 }
 
 fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
@@ -247,7 +255,8 @@ async fn propose_dispatch_batch(
         items.push(CommandWithOrigin::from_leader(Command::Assign { items: assignments }));
     }
     let mut results = if rides {
-        term.replica.propose_within_delay(BATCH_INTERVAL, items).await
+        let delay = if reports.iter().all(can_wait_long) { term.replica.batching_delay() } else { BATCH_INTERVAL };
+        term.replica.propose_within_delay(delay, items).await
     } else {
         term.replica.propose_internal(items).await
     };

@@ -3,6 +3,7 @@
 use super::AttemptKey;
 use super::readers::OutputReaders;
 use crate::auth::Caller;
+use crate::clock::Clock;
 use crate::leader::LeaderTerm;
 use crate::leader::workers::link::Link;
 use crate::leader::workers::registry::HEARTBEAT_INTERVAL;
@@ -33,6 +34,10 @@ use tonic::Status;
 /// Longest time that the leader holds a poll open while the worker has attempts. The wait must be short, because the worker's lease has to
 /// outlast two such waits: the lease starts when the worker sends a poll, and is renewed only by the reply to the following poll.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a poll with only results waits for a start, so that one reply can carry both. It is longer than a result waits for a log entry.
+const REPORT_WAIT_MAX: Duration = Duration::from_millis(280);
+/// The waits of polls end at multiples of this time. One quorum round and one wake-up of the node then serve many idle workers.
+const WAIT_STEP: Duration = Duration::from_millis(500);
 /// Size from which a poll reply takes no further run. The limit lets the reply arrive in time even over a slow network. The remaining runs
 /// are sent in the next reply. Large calls count against the [`SendWindow`] instead, so that they hold back no other run.
 const START_BYTES_MAX: usize = 256 * 1024;
@@ -93,9 +98,18 @@ impl Poll {
         self.running.contains(key) || self.ended.contains(key)
     }
 
-    fn longest_wait(&self) -> Duration {
+    /// Whether the worker loses nothing if its results are confirmed late. A worker sends no further results while it waits for that, but
+    /// this one has no attempt that could end.
+    fn is_patient(&self) -> bool {
+        self.running.is_empty()
+            && !self.hello.draining
+            && self.request.wait_ms.is_none_or(|ms| Duration::from_millis(ms) > REPORT_WAIT_MAX)
+    }
+
+    fn longest_wait(&self, clock: &Clock) -> Duration {
         let most = if self.running.is_empty() && self.ended.is_empty() { HEARTBEAT_INTERVAL } else { BUSY_WAIT_MAX };
-        self.request.wait_ms.map_or(most, |ms| Duration::from_millis(ms).min(most))
+        let aligned = (most - WAIT_STEP + clock.until_tick(WAIT_STEP)).min(most);
+        self.request.wait_ms.map_or(aligned, |ms| Duration::from_millis(ms).min(most))
     }
 }
 
@@ -144,9 +158,6 @@ pub(super) struct PolledConnection {
     messages: mpsc::Receiver<Result<ToWorker, Status>>,
     /// True until the first poll on this connection is answered.
     is_new: bool,
-    /// Whether the worker is likely to get a new run, because the last reply freed one of its slots. If so, the leader starts the quorum
-    /// check as soon as the next poll arrives, so that the check does not delay the new run.
-    expects_start: bool,
     /// Sequence number of the newest poll for which a quorum has confirmed this node's leadership.
     confirmed_seq: Option<u64>,
     /// Attempts that are assigned to the worker but have not yet appeared in any of its polls.
@@ -181,7 +192,6 @@ impl PolledConnection {
             hello: poll.hello.clone(),
             messages,
             is_new: true,
-            expects_start: false,
             confirmed_seq: None,
             offered: BTreeMap::new(),
             running: poll.running.clone(),
@@ -203,7 +213,9 @@ impl PolledConnection {
     /// await point.
     pub(super) async fn answer(&mut self, mut poll: Poll) -> Result<PollReply, Status> {
         // Do not hold the first poll open, because a worker that has just found the leader needs a prompt reply to renew its lease.
-        let until = Instant::now() + if self.is_new { Duration::ZERO } else { poll.longest_wait() };
+        let until = Instant::now() + if self.is_new { Duration::ZERO } else { poll.longest_wait(&self.term.clock) };
+        let report_at = until.min(Instant::now() + if poll.is_patient() { REPORT_WAIT_MAX } else { Duration::ZERO });
+        self.worker.link.awaits_reports.store(!poll.is_patient(), Ordering::Relaxed);
         self.receive_queued(&poll);
         let message = self.accept(&mut poll);
         self.send(message).await;
@@ -214,20 +226,27 @@ impl PolledConnection {
         let mut is_urgent = false;
         while !self.worker.link.is_closed() {
             self.receive_queued(&poll);
-            let is_due = Instant::now() >= until || self.has_news();
+            let due_at = if self.recorded.is_empty() { until } else { report_at };
+            let is_due = Instant::now() >= due_at || self.has_news();
             if self.confirmed_seq == Some(poll.seq()) {
                 let start = self.find_starts().await;
                 if is_due || !start.is_empty() || self.has_news() {
+                    self.find_recorded(&poll);
                     return Ok(self.build_reply(start));
                 }
-            } else if !is_urgent && (is_due || self.expects_start || !self.offered.is_empty() || !poll.ended.is_empty())
-            {
-                is_urgent = true;
-                self.term.registry.urgent_beat.notify_one();
+            } else if !is_urgent && (is_due || !self.offered.is_empty()) {
+                // The entry that has brought the news has usually confirmed the poll too.
+                self.term.confirm_proven_heartbeats();
+                self.receive_queued(&poll);
+                is_urgent = self.confirmed_seq != Some(poll.seq());
+                if is_urgent {
+                    self.term.registry.urgent_beat.notify_one();
+                }
+                continue;
             }
             tokio::select! {
                 received = self.receive_next(&poll) => received?,
-                () = sleep_until(until), if !is_due => {}
+                () = sleep_until(due_at), if !is_due => {}
             }
         }
         Err(closed_error())
@@ -329,10 +348,22 @@ impl PolledConnection {
         }
     }
 
-    /// Whether there is anything new to tell the worker, apart from runs to start.
+    /// Whether there is anything new to tell the worker, apart from runs to start and recorded results.
     fn has_news(&self) -> bool {
         let has_order = self.stopping.values().chain(self.recalled.values()).any(|is_told| !is_told);
-        !self.recorded.is_empty() || has_order || self.readers.has_new()
+        has_order || self.readers.has_new()
+    }
+
+    /// Finds the results that are in the tables, but whose acknowledgements are still on their way here. Each would cost another poll.
+    fn find_recorded(&mut self, poll: &Poll) {
+        let view = self.term.replica.shared_view();
+        let is_recorded = |(token, run): &&AttemptKey| {
+            let run = state::read_run(&view, *run).or_stop();
+            decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
+                == HeldAttemptAction::Recorded
+        };
+        let found = Vec::from_iter(poll.ended.difference(&self.recorded).filter(is_recorded).copied());
+        self.recorded.extend(found);
     }
 
     /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also requests a grant (permission to start)
@@ -378,7 +409,6 @@ impl PolledConnection {
         self.is_new = false;
         let first = start.iter().flat_map(|run| keys(&run.attempt)).next();
         self.window.unconfirmed = first.map(|key| (Instant::now(), key, start.iter().map(pb::Run::encoded_len).sum()));
-        self.expects_start = !self.recorded.is_empty();
         self.stopping.values_mut().chain(self.recalled.values_mut()).for_each(|is_told| *is_told = true);
         PollReply {
             start,

@@ -24,7 +24,7 @@ use sched_proto::worker::{PollReply, PollRequest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -124,7 +124,7 @@ fn register_poll(
 async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _permit: Permit) {
     let mut last_ended = None;
     loop {
-        sleep(IDLE_CHECK_INTERVAL).await;
+        term.clock.tick(IDLE_CHECK_INTERVAL).await;
         let mut pollers = term.pollers.newest.lock();
         let is_idle = |poller: &&Poller| poller.ended.is_cancelled() && poller.connection.try_lock().is_ok();
         let ended = pollers.get(&key).filter(is_idle).map(|poller| poller.seq);

@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Lease of a session, as announced to workers.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_LEASE_MS);
@@ -162,6 +163,10 @@ pub(crate) struct PendingHeartbeat {
     link: Arc<Link>,
     seq: u64,
     received: Duration,
+    /// Arrival of the oldest unconfirmed heartbeat that this one has replaced, so that frequent ones cannot postpone their confirmation.
+    waits_since: Instant,
+    /// The same time as `received`, on the clock of consensus.
+    arrived_at: Instant,
 }
 
 #[derive(Default)]
@@ -421,14 +426,28 @@ impl WorkerRegistry {
 
     /// Stores a heartbeat until a quorum has confirmed that this node is still the leader.
     pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
-        let beat = PendingHeartbeat { link: link.clone(), seq, received: self.clock.since_boot() };
-        self.state.lock().beats.insert(id, beat);
+        let (received, arrived_at, beats) = (self.clock.since_boot(), Instant::now(), &mut self.state.lock().beats);
+        let waits_since = beats.get(&id).map_or(arrived_at, |replaced| replaced.waits_since);
+        beats.insert(id, PendingHeartbeat { link: link.clone(), seq, received, waits_since, arrived_at });
         self.beat.notify_one();
     }
 
     /// Removes and returns the newest unconfirmed heartbeat of each session.
     pub(crate) fn take_heartbeats(&self) -> BTreeMap<SessionId, PendingHeartbeat> {
         std::mem::take(&mut self.state.lock().beats)
+    }
+
+    /// Confirms the heartbeats that arrived before this leader sent a message that a quorum has acknowledged. Returns since when the
+    /// remaining ones wait.
+    pub(crate) fn confirm_heartbeats_before(&self, sent_at: Option<Instant>) -> Option<Instant> {
+        let mut state = self.state.lock();
+        let proven = BTreeMap::from_iter(state.beats.extract_if(.., |_, beat| Some(beat.arrived_at) < sent_at));
+        let oldest = state.beats.values().map(|beat| beat.waits_since).min();
+        drop(state);
+        if !proven.is_empty() {
+            self.confirm_heartbeats(proven);
+        }
+        oldest
     }
 
     /// For each confirmed heartbeat, extends the session's lease and sends an acknowledgement to the worker.

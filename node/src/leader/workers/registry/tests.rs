@@ -156,6 +156,22 @@ fn reservation_is_denied_while_ready_runs_may_need_the_slot() {
     assert_eq!(registry.slots().take_freed(), [session(1)].into());
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_a_message_that_was_sent_after_a_heartbeat_confirms_it() {
+    let (registry, first, step) = (registry(), Instant::now(), Duration::from_millis(1));
+    let (link, mut rx) = Link::new();
+    connect(&registry, 1, session_params("a", 1), &link);
+    registry.record_heartbeat(session(1), &link, 7);
+    tokio::time::advance(step).await;
+    registry.record_heartbeat(session(1), &link, 8);
+    for too_early in [None, Some(first), Some(first + step)] {
+        assert_eq!(registry.confirm_heartbeats_before(too_early), Some(first));
+        assert!(rx.try_recv().is_err());
+    }
+    assert_eq!(registry.confirm_heartbeats_before(Some(first + 2 * step)), None);
+    assert_eq!(rx.try_recv().unwrap().unwrap().heartbeat_ack.unwrap().seq, 8);
+}
+
 #[test]
 fn leases_expire_without_a_confirmed_heartbeat() {
     let registry = registry();
