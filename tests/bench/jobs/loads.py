@@ -12,7 +12,9 @@ import sys
 import threading
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 
 import systems
 from lab import Lab, quantile, until, usage
@@ -25,14 +27,34 @@ from systems import daily, every_ten_seconds, instant, lateness_ms, now_ms, task
 def steady(lab, start, rate=100, seconds=10, slots=16):
     """A client enqueues jobs at a fixed rate, with one call each, and a worker runs them."""
     system = start(lab)
-    jobs = system.worker(slots)
-    lab.other(*system.command("feed", rate, seconds + 60))
-    # Jobs pile up while the worker starts. Measure those that are enqueued three seconds after its first one.
-    until(lambda: any(started - late > jobs[0][0] + 3000 for started, late in jobs[-1:]), step=0.02)
-    first, end = len(jobs), lab.meter()
-    until(lambda: len(jobs) >= first + rate * seconds, step=0.02)
+    return feed(system, system.worker(slots), rate, seconds)
+
+
+def feed(system, jobs, rate, seconds):
+    """Measures the jobs that a worker starts while a client enqueues at this rate."""
+    known, client = len(jobs), system.lab.other(*system.command("feed", rate, seconds + 60))
+    # Jobs pile up while the programs start. Measure those that are enqueued three seconds after the first one.
+    until(lambda: jobs[-1][0] - jobs[-1][1] > jobs[known][0] + 3000, step=0.02)
+    first, end = len(jobs), system.lab.meter()
+    until(lambda: len(jobs) >= first + rate * seconds, seconds + 120, 0.02)
     lateness = [late for _, late in jobs[first:]]
-    return {**end(len(lateness)), "p50_ms": quantile(lateness, 0.5), "p99_ms": quantile(lateness, 0.99)}
+    row = {**end(len(lateness)), "p50_ms": quantile(lateness, 0.5), "p99_ms": quantile(lateness, 0.99)}
+    client.kill()
+    return row
+
+
+def ordinary(lab, start, count=10_000):
+    """After a history of calls, the same servers get a backlog, then 100 and 20 jobs a second, and then 15 s of rest."""
+    system = start(lab, history=0) if start is systems.Sched else start(lab)
+    system.fill(systems.HISTORY + count)
+    jobs = system.worker(16)
+    until(lambda: len(jobs) >= systems.HISTORY, step=0.02)
+    first, end = len(jobs), lab.meter()
+    until(lambda: len(jobs) >= systems.HISTORY + count, step=0.02)
+    drained = end(len(jobs) - first)
+    busy, quiet = (feed(system, jobs, rate, 10) for rate in (100, 20))
+    time.sleep(15)
+    return {"backlog_us": drained["us"], "busy_us": busy["us"], "quiet_us": quiet["us"], "p50_ms": quiet["p50_ms"], "mib": end(0)["mib"]}
 
 
 def backlog(lab, start, count=10_000, slots=16, prefetch=0, seconds=120):
@@ -274,6 +296,27 @@ def small_disks(lab, start, rounds=8):
         cluster.client.request("POST", "/v1/tasks/t.t/resume")
         until(lambda: len(jobs) >= accepted)
     return {**row, "accepted": accepted / rounds}
+
+
+def distant(lab, start, seconds=600, count=30_000):
+    """The nodes are 30 ms apart. They get 20 jobs a second, and then calls in batches of ten from 32 callers."""
+    cluster = start(lab, history=0, round_trip_ms=30)
+    term, row = cluster.status()["term"], feed(cluster, cluster.worker(16), 20, seconds)
+    calls, end = [{"job": "other.t", "args": {"pad": systems.PAD}}] * 10, lab.meter()
+    with ThreadPoolExecutor(32) as callers:
+        list(callers.map(lambda _: cluster.client.request("POST", "/v1/calls", calls), range(count // len(calls))))
+    return {**row, "enqueued_s": end(count)["jobs_s"], "elections": cluster.status()["term"] - term}
+
+
+def idle(lab, start, count=200):
+    """A cluster has nothing to do; then it gets workers that have nothing to do. Traffic is that of the whole loopback device."""
+    cluster, counter = start(lab, history=0), Path("/sys/class/net/lo/statistics/tx_bytes")
+    time.sleep(5)
+    before, end = int(counter.read_text()), lab.meter()
+    time.sleep(10)
+    row, sent = end(0), int(counter.read_text()) - before
+    with_workers = idle_workers(lab, lambda _: cluster, count)["core_percent"]
+    return {**row, "mb_day": sent / row["seconds"] * 0.0864, "workers_percent": with_workers - row["core_percent"]}
 
 
 def idle_workers(lab, start, count=500):

@@ -17,6 +17,8 @@ PEERS = NODE_PEERS | PYTHON_PEERS
 DEEP = "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
+    "ordinary": ("ordinary loads, after 20,000 calls", "backlog_us busy_us quiet_us p50_ms mib", ["bullmq"]),
+    "idle": ("an idle cluster with three workers", "core_percent mb_day workers_percent", []),
     "midnight": ("100,000 cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "cron": ("20,000 cron tasks for one worker", "last_start_s us", ["bullmq"]),
     "backlog": ("backlog of 10,000, 16 slots", "jobs_s us last_to_first", NODE_PEERS),
@@ -49,6 +51,7 @@ LONG = {
     "midnight:1000000": ("a million cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "deep:10000000": ("ten million waiting calls of one job", DEEP, []),
     "python_outbox": ("Python: through an outbox in PostgreSQL", "p50_ms p99_ms enqueued_s relayed_s", []),
+    "distant": ("30 ms between the nodes, for ten minutes", "p50_ms p99_ms enqueued_s elections", []),
     "keys": ("3,000,000 request keys", "refused", []),
     "small_disks": ("backlogs on disks of 700 MiB, beside another namespace", "accepted refused free_mib", []),
 }
@@ -57,6 +60,11 @@ FIGURES = {
     "urgent_ms": "an urgent task is late by, ms",
     "jobs_s": "jobs a second",
     "us": "processor time of a job, µs",
+    "backlog_us": "processor time of a job in a backlog, µs",
+    "busy_us": "at 100 jobs a second, µs",
+    "quiet_us": "at 20 jobs a second, µs",
+    "mb_day": "traffic, MB a day",
+    "workers_percent": "200 idle workers add, % of a core",
     "mib": "memory, MiB",
     "last_start_s": "last start after, s",
     "last_to_first": "rate of the last tenth to the first",

@@ -80,15 +80,18 @@ class System:
 class Sched(System):
     """Three nodes with default settings, and a history. Client and worker are in TypeScript."""
 
-    def __init__(self, lab, history=HISTORY):
-        self.lab, self.ports, self.history = lab, free_ports(6), history
+    def __init__(self, lab, history=HISTORY, round_trip_ms=0):
+        self.lab, self.ports, self.history = lab, free_ports(9), history
         addresses = [f"127.0.0.1:{port}" for port in self.ports]
-        self.addresses, peers = addresses[:3], addresses[3:]
+        self.addresses, peers = addresses[:3], addresses[6:] if round_trip_ms else addresses[3:6]
         for name in ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"):
             os.environ[name] = str(lab.dir)
         os.environ["SCHED_ENDPOINT"] = ",".join(self.addresses)
         for n in range(3):
-            places = ["--data-dir", lab.dir / f"n{n}", "--listen", self.addresses[n], "--peer-listen", peers[n]]
+            places = ["--data-dir", lab.dir / f"n{n}", "--listen", self.addresses[n], "--peer-listen", addresses[3 + n]]
+            if round_trip_ms:
+                lab.other("node", HERE / "delay.js", self.ports[6 + n], self.ports[3 + n], round_trip_ms / 2)
+                places += ["--peer-advertise", peers[n]]
             lab.server(os.environ["BENCH_NODE"], "run", *places, "--initial-cluster", ",".join(peers))
         self.client = Client(deadline=120)
         until(lambda: self.status()["workers"] == 3)
