@@ -128,8 +128,17 @@ await test('jobs', async open => {
   await see(/calls retried/);
   await counts('200 100 0');
   await go('tasks/shop.charge');
+  // A live update that was already on its way must not replace the confirmation.
+  let update;
+  await page.route(page.url(), route => (update ? route.continue() : void (update = route)));
+  await json('token', 'create', 'any-change', '--role', 'viewer');
+  await until('the page asks for an update', () => update);
   await row('#causes', BAD_CARD).getByText('Dismiss these').click();
   await see('100 ×');
+  await update.continue();
+  await (await update.request().response()).finished();
+  await accessible(page);
+  assert.equal(await page.getByText('100 ×').count(), 1, 'the confirmation stays');
   await press(page, 'Dismiss failed calls of shop.charge');
   await see(/calls dismissed/);
   await press(page, 'Resume');

@@ -138,6 +138,8 @@ function page() {
   let isOffline = false;
   let isMissing = false;
   let isLoading = false;
+  // Whether the response to a form was shown after the current update had been requested.
+  let isOvertaken = false;
   let retry;
   const opened = new Set();
 
@@ -164,14 +166,14 @@ function page() {
     isMissing = true;
     if (isLoading || ((document.hidden || busy()) && !isWanted)) return;
     isLoading = true;
-    isMissing = false;
+    isMissing = isOvertaken = false;
     clearTimeout(retry);
     try {
       const response = await fetch(location.href, { headers: { accept: 'text/html' } });
       const html = await response.text();
       isOffline = false;
       if (response.redirected && !response.url.includes('/ui/')) return location.assign(response.url);
-      if (!busy() || isWanted) show(html, response.url, !isWanted);
+      if (!isOvertaken && (!busy() || isWanted)) show(html, response.url, !isWanted);
       else isMissing = true;
     } catch {
       isOffline = true;
@@ -271,6 +273,7 @@ function page() {
       const old = location.href.split('#')[0];
       const url = response.url.split('#')[0];
       if (url !== old) history.pushState(null, '', url);
+      isOvertaken = true;
       show(html, url, false);
       $$('main form').forEach(each => each.reset());
     } catch {
