@@ -64,6 +64,8 @@ mkdir -p "$results" "$root/srv/lab/bin"
 # The programs of these jobs are real.
 find "$root"/etc/{systemd,cron.*} "$root/usr/lib/systemd" \( -name '*.timer' -o -path '*/cron.*/*' \) -delete
 $lab boot "$work"
+# Otherwise cron starts the jobs while they are being installed.
+$lab exec "$work" systemctl stop cron
 mapfile -t packages < <(grep -v '^#' $here/packages.txt)
 download cron cronic "${packages[@]}"
 for package in cron cronic; do tar -C "$work/$package" -c . | tar -C "$root" -x --keep-directory-symlink; done
