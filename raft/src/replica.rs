@@ -181,7 +181,7 @@ impl Replica {
         self.core.factory.pace.has_own_watcher.store(true, Ordering::Relaxed);
     }
 
-    /// Returns how long a command that nobody waits for should wait for the next log entry.
+    /// Returns how long a command that is not urgent should wait for the next log entry.
     pub fn batching_delay(&self) -> Duration {
         self.core.factory.pace.delay()
     }

@@ -123,7 +123,7 @@ pub struct Metrics {
     pub refused_by_peers: u64,
     /// Messages to followers with entries, or only with a commit index.
     pub appends_sent: u64,
-    /// Heartbeats to followers, including those of quorum rounds.
+    /// Heartbeats sent to followers, periodically or for a quorum round.
     pub heartbeats_sent: u64,
     /// Rounds in which this node has asked a quorum to confirm its leadership.
     pub quorum_rounds: u64,

@@ -1,7 +1,7 @@
-//! How long the leader holds back what is not urgent: commands that nobody waits for, and the commit index of followers.
+//! The leader's batching delay. It applies to commands that are not urgent, and to the commit index that followers get.
 //!
-//! A message costs far more than a command, so both travel with the next entry. The leader knows its own watchers. A follower reports that
-//! it has some with its reads, and the delay is then short.
+//! A message costs far more than a command, so both travel with the next entry. The leader knows its own watchers. A follower reports its
+//! watchers in its read requests, and the delay is then short.
 
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicBool;

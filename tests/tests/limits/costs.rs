@@ -1,5 +1,5 @@
-//! What a job and an idle cluster cost, in counts that do not depend on the machine. Whatever a timer causes is allowed for by the second,
-//! so a slow machine cannot fail these tests.
+//! What a job and an idle cluster cost, in counts that do not depend on the machine. The limits grow with the elapsed time, because timers
+//! cause more messages during a slow run.
 
 use crate::SCENARIO_TIMEOUT;
 use anyhow::{Context, Result, ensure};
