@@ -130,6 +130,11 @@ pub trait LogStore: Send + Sync {
     /// Returns statistics since the log was opened.
     fn stats(&self) -> LogStats;
 
+    /// Whether the entries from this index on are in memory, so that reading them does not wait for the disk.
+    fn is_cached(&self, _from: u64) -> bool {
+        true
+    }
+
     /// Writes the buffers to files, and frees their memory. Blocks.
     ///
     /// # Errors

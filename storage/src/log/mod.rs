@@ -255,6 +255,10 @@ impl LogStore for RocksLog {
         self.log.disk.damaged_error(format!("log entry {index}: {problem}"))
     }
 
+    fn is_cached(&self, from: u64) -> bool {
+        self.log.state.lock().tail.first_index() <= from
+    }
+
     fn release_memory(&self) -> Result<()> {
         self.log.state.lock().tail.shrink();
         self.log.disk.flush()

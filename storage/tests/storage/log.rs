@@ -257,3 +257,15 @@ fn folder_is_released_after_the_database_if_a_callback_drops_the_last_handle() {
     resume.send(()).unwrap();
     assert_eq!(reopened.recv().unwrap().unwrap(), entries(0..1));
 }
+
+#[test]
+fn released_entries_leave_the_cache_and_stay_readable() {
+    let tmp = temp_folder();
+    let dir = sched_storage::DataDir::open(tmp.path()).unwrap();
+    let log = dir.open_raft_group(0).unwrap().log;
+    append_and_wait(&log, entries(0..10_000));
+    assert!(log.is_cached(0));
+    log.release_memory().unwrap();
+    assert!(!log.is_cached(0) && log.is_cached(9_999));
+    assert_eq!(log.read(0, 10_000, usize::MAX).unwrap(), entries(0..10_000));
+}
