@@ -48,6 +48,12 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
                 }
                 continue;
             }
+            () = timers.skip_timeout.notified() => {
+                if rounds.is_empty() && timers.may_join_election() {
+                    rounds.push(pre_vote(&core, timers.record_election_timeout()));
+                }
+                continue;
+            }
             () = sleep_until(next) => {}
         }
         let late = next.elapsed();
@@ -122,6 +128,13 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
 pub(crate) fn answer_pre_vote(core: &RaftGroup, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
     let mut answer = denied_vote_response(core);
     answer.vote_granted = core.timers.may_join_election() && request.last_log_id >= answer.last_log_id;
+    // The candidate lacks entries, as a spare follower does. Of three voters, only this one can then replace the leader, so it need not
+    // wait. With more voters, several would begin at once and split the vote.
+    let voters = Vec::from_iter(core.membership().voter_ids());
+    let was_follower = answer.vote.is_committed() && !core.is_leader();
+    if request.last_log_id < answer.last_log_id && was_follower && voters.len() == 3 && voters.contains(&core.node) {
+        core.timers.skip_timeout.notify_one();
+    }
     answer
 }
 

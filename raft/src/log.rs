@@ -27,9 +27,6 @@ pub(crate) const READ_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A follower stops accepting appends while its committed but unapplied entries exceed this size. The limit is needed to bound memory use,
 /// because openraft 0.10.2 keeps a thousand such entries regardless of their size. On a leader, the proposer limits the backlog instead.
 pub(crate) const UNAPPLIED_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// If a read starts more than this many entries before the end of the log, it will probably miss the cache and wait for the disk. Such a
-/// read therefore runs on a blocking thread.
-const RECENT_ENTRIES: u64 = 1024;
 
 /// The log of one Raft group. Clones refer to the same log, and openraft uses them as log readers.
 #[derive(Clone)]
@@ -40,11 +37,14 @@ pub(crate) struct Log {
     sizes: EntrySizes,
     /// Index of the last entry.
     end: watch::Sender<u64>,
+    /// Index of the last entry that is known to be committed.
+    pub(crate) committed: watch::Sender<u64>,
 }
 
 impl Log {
     pub(crate) fn new(store: Arc<dyn LogStore>, faults: FirstFailureCell, timers: Arc<ElectionTimers>) -> Self {
-        Self { store, faults, timers, sizes: EntrySizes::default(), end: watch::Sender::default() }
+        let (sizes, end, committed) = Default::default();
+        Self { store, faults, timers, sizes, end, committed }
     }
 
     /// Returns the sizes of the entries that were appended since this process started.
@@ -58,12 +58,12 @@ impl Log {
     }
 
     async fn read_batch(&self, from: u64, to: u64) -> Result<Vec<LogEntry>, io::Error> {
-        let records = if from + RECENT_ENTRIES < *self.end.borrow() {
+        let records = if self.store.is_cached(from) {
+            self.store.read(from, to, READ_BYTES_MAX)
+        } else {
             let store = self.store.clone();
             let read = offload(move || store.read(from, to, READ_BYTES_MAX)).await;
             read.map_err(|e| self.faults.record(e))?
-        } else {
-            self.store.read(from, to, READ_BYTES_MAX)
         };
         let records = records.map_err(|e| self.faults.record(e))?;
         records.into_iter().map(|(index, record)| self.decode(index, record)).collect()
@@ -150,6 +150,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        self.committed.send_replace(committed.map_or(0, |id| id.index()));
         let committed = committed.map(|id| to_log_position(&id));
         self.store.save_committed(committed).map_err(|e| self.faults.record(e))
     }
@@ -203,7 +204,7 @@ pub(crate) struct EntrySizes {
 }
 
 impl EntrySizes {
-    fn record_append(&self, records: &[(u64, Bytes)]) {
+    pub(crate) fn record_append(&self, records: &[(u64, Bytes)]) {
         let mut sums = self.sums.lock();
         for (index, record) in records {
             let before = sums.back().map_or(0, |(_, sum)| *sum);
@@ -224,6 +225,11 @@ impl EntrySizes {
         while sums.len() > 1 && sums.front().is_some_and(|(index, _)| *index < upto) {
             sums.pop_front();
         }
+    }
+
+    /// Whether the sizes of all entries after `index` are known.
+    pub(crate) fn covers(&self, index: u64) -> bool {
+        self.sums.lock().front().is_some_and(|(first, _)| *first <= index)
     }
 
     /// Returns the total size of the entries after `index`. Entries that were appended before this process started are not counted.

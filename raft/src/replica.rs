@@ -12,10 +12,12 @@ use crate::membership::{bootstrap, join};
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::net::client::ClientFactory;
 use crate::net::enroll::{EnrollService, TOKEN_BYTES_MAX};
+use crate::net::pace::Pace;
 use crate::net::peers::Peers;
 use crate::net::refusals::{LogRateLimiter, RestartedRemovedNodes, UNKNOWN_PEER_LOG_INTERVAL};
 use crate::net::senders::PeerAuthInterceptor;
 use crate::net::service::Service;
+use crate::net::spare::SpareFollowers;
 use crate::options::Options;
 use crate::proposer::{self, CommandOrigin, ProposalSource, Queue};
 use crate::read_queues::{ReadQueues, ReadReceivers};
@@ -88,7 +90,6 @@ impl Replica {
         core.tasks.spawn(watching::publish_roles(core.clone()));
         core.tasks.spawn(watching::disconnect_removed_members(core.clone()));
         core.tasks.spawn(watching::limit_log_size(core.clone()));
-        core.tasks.spawn(watching::release_memory_when_quiet(core.clone()));
         core.tasks.spawn(proposer::run(core.clone()));
         rounds.start(&core);
         core.tasks.spawn(bootstrap::run(core.clone()));
@@ -375,6 +376,12 @@ impl Replica {
         }
     }
 
+    /// Empties the write buffers and the cache of the log whenever a load has ended, until the replica stops. Otherwise a node would keep
+    /// the memory of its busiest hour. That writes files, so it waits while `has_room` returns false.
+    pub fn release_memory_when_quiet(&self, has_room: impl Fn() -> bool + Send + 'static) {
+        self.core.tasks.spawn(watching::release_memory_when_quiet(self.core.clone(), has_room));
+    }
+
     /// Frees the disk space of deleted records, of an outdated snapshot and of old log entries. It is cheap if there is little to gain.
     /// Rewriting tables first needs more space, and stops when `has_room` returns false.
     ///
@@ -484,7 +491,7 @@ async fn build_core(
         peers: peers.clone(),
         counters: board.counters.clone(),
         log_end: log.watch_last_index(),
-        pace: Arc::default(),
+        pace: Arc::new(Pace::new(SpareFollowers::new(log.committed.clone(), log.sizes()))),
         stop: stop.clone(),
     };
     let config = build_openraft_config(&options)?;

@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Maximum factor by which the election timeouts can grow. Even at this factor, a dead leader is replaced after 3 to 4 s, before the leases
@@ -26,6 +27,8 @@ pub(crate) struct ElectionTimers {
     pub(crate) heartbeat: Duration,
     /// Range for the random part of the election timeout. Its upper bound is also the length of the leader's lease.
     pub(crate) spread: Range<Duration>,
+    /// Notified when this node should ask for votes without waiting for its timeout.
+    pub(crate) skip_timeout: Notify,
     state: Mutex<State>,
 }
 
@@ -73,6 +76,7 @@ impl ElectionTimers {
         Arc::new(Self {
             heartbeat: ms(heartbeat_ms),
             spread: ms(spread_ms.start)..ms(spread_ms.end),
+            skip_timeout: Notify::new(),
             state: Mutex::new(State {
                 vote: None,
                 counted_at: now,

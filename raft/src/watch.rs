@@ -105,6 +105,7 @@ fn update_peers(core: &RaftGroup, membership: &StoredMembership) {
         }
     }
     core.peers.retain_members(&members);
+    core.factory.pace.spares.set_voters(membership.voter_ids().filter(|voter| *voter != core.node));
 }
 
 /// Closes the connections of members when they are removed from the cluster.
@@ -139,13 +140,14 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
     (core.options.on_fatal)(&fatal);
 }
 
-/// Empties the write buffers and the cache of the log after a load has ended. Otherwise a node would keep the memory of its busiest hour.
-pub(crate) async fn release_memory_when_quiet(core: Arc<RaftGroup>) {
+/// See [`crate::Replica::release_memory_when_quiet`].
+pub(crate) async fn release_memory_when_quiet(core: Arc<RaftGroup>, has_room: impl Fn() -> bool) {
     let (mut released, mut previous) = (0, 0);
     while core.stop.run_until_cancelled(tokio::time::sleep(QUIET_INTERVAL)).await.is_some() {
         let written = core.log_store.stats().bytes;
         if written - std::mem::replace(&mut previous, written) < QUIET_BYTES_MAX
             && written - released >= RELEASED_BYTES_MIN
+            && has_room()
         {
             released = written;
             let (log, views) = (core.log_store.clone(), core.views.clone());

@@ -101,8 +101,10 @@ fn measure(folder: &Path) -> std::io::Result<[u64; 2]> {
     Ok([stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize)))
 }
 
-/// Frees the space of deleted data whenever the disk is tight, until the node stops.
+/// Frees the space of deleted data whenever the disk is tight, and unused memory whenever it is not, until the node stops.
 pub(crate) async fn reclaim_space(clock: Arc<Clock>, disk: Arc<Disk>, folder: PathBuf, replica: Replica) {
+    let watched = disk.clone();
+    replica.release_memory_when_quiet(move || !watched.is_tight());
     loop {
         clock.tick(CHECK_INTERVAL).await;
         if !disk.is_tight() {

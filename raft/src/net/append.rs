@@ -56,6 +56,9 @@ struct AppendStream<S, R> {
     /// Index of the last entry of this node's log.
     log_end: watch::Receiver<u64>,
     pace: Arc<Pace>,
+    follower: u64,
+    /// Whether the follower is [spare](super::spare), judged by its last acknowledgement of entries.
+    is_spare: bool,
     /// Last entry that was sent.
     sent_end: Option<LogId>,
     /// The commit index that was last announced to the follower, and the time of that announcement.
@@ -87,7 +90,7 @@ where
     T: Fn(Duration) -> RpcError + Send + Sync + 's,
 {
     let (outbound, requests) = mpsc::channel(IN_FLIGHT_MAX);
-    let first = input.next().await;
+    let (first, follower) = (input.next().await, route.to);
     let sent = first.as_ref().map(InFlightAppend::from_request);
     if let Some(request) = &first {
         // Cannot fail: the channel is new and has room.
@@ -95,7 +98,7 @@ where
     }
     let opened = tokio::time::timeout(DIAL_TIMEOUT * 2, client.append_stream(ReceiverStream::new(requests))).await;
     let inbound = opened.map_err(|_| timeout(DIAL_TIMEOUT * 2))?.map_err(|e| status_to_rpc_error(&e))?.into_inner();
-    let exchange = AppendStream::new(input, outbound, inbound, sent, log_end, pace);
+    let exchange = AppendStream::new(input, outbound, inbound, sent, log_end, pace, follower);
     Ok(stream::unfold((exchange, timeout), |(mut exchange, timeout)| async move {
         let item = exchange.next_reply(&timeout).await?;
         // Stop after any reply that is not an acknowledgement. The follower closes the stream after such a reply, and openraft will open a
@@ -126,6 +129,7 @@ where
         first: Option<InFlightAppend>,
         log_end: watch::Receiver<u64>,
         pace: Arc<Pace>,
+        follower: u64,
     ) -> Self {
         Self {
             input: Some(input),
@@ -134,6 +138,8 @@ where
             bytes: first.as_ref().map_or(0, |sent| sent.bytes),
             log_end,
             pace,
+            follower,
+            is_spare: false,
             sent_end: first.as_ref().and_then(|sent| sent.last),
             announced: None,
             unannounced_bytes: 0,
@@ -159,9 +165,17 @@ where
             let wake_at = oldest.map_or(self.replied_at + self.commit_delay(), |at| at + REPLY_TIMEOUT);
             let is_quiet = oldest.is_none() && wake_at <= Instant::now();
             let may_send = has_room && (has_entries || is_quiet) && self.input.is_some();
+            let is_held = has_entries && self.is_spare && self.is_load_steady() && !self.pace.is_watched();
+            let held = self.sent_end.filter(|_| is_held).map(|sent| (sent.index(), self.log_end.clone()));
+            let next_request = async {
+                if let Some((sent, log_end)) = held {
+                    self.pace.spares.wait_for_batch(sent, self.streak.1, log_end).await;
+                }
+                self.input.as_mut()?.next().await
+            };
             tokio::select! {
                 reply = self.inbound.next() => return Some(self.handle_reply(reply)),
-                request = async { self.input.as_mut()?.next().await }, if may_send => self.send(request),
+                request = next_request, if may_send => self.send(request),
                 changed = self.log_end.changed(), if !has_entries && !is_quiet => changed.ok()?,
                 () = tokio::time::sleep_until(wake_at), if !is_quiet => if oldest.is_some() {
                     return Some(Err(timeout(REPLY_TIMEOUT)));
@@ -170,8 +184,12 @@ where
         }
     }
 
+    fn is_load_steady(&self) -> bool {
+        self.streak.0 >= APPENDS_FOR_STEADY_LOAD_MIN
+    }
+
     fn commit_delay(&self) -> Duration {
-        if self.streak.0 < APPENDS_FOR_STEADY_LOAD_MIN { COMMIT_DELAY } else { self.pace.delay() }
+        if self.is_load_steady() { self.pace.delay() } else { COMMIT_DELAY }
     }
 
     fn send(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
@@ -224,7 +242,11 @@ where
         let sent = self.in_flight.pop_front().ok_or_else(|| broken("a reply without a request"))?;
         self.bytes -= sent.bytes;
         self.replied_at = Instant::now();
-        wire::decode_append_reply(reply, sent.previous, sent.last).map_err(|e| status_to_rpc_error(&e))
+        let result = wire::decode_append_reply(reply, sent.previous, sent.last).map_err(|e| status_to_rpc_error(&e))?;
+        if result.is_ok() && sent.bytes > 0 {
+            self.is_spare = self.pace.spares.record_acknowledgement(self.follower, sent.last);
+        }
+        Ok(result)
     }
 }
 
@@ -265,7 +287,7 @@ mod tests {
             let ((follower, inbound), (log_end, end)) = (mpsc::channel(8), watch::channel(1));
             let first = Some(InFlightAppend::from_request(&append(0, 1)));
             Self {
-                exchange: AppendStream::new(input.into(), outbound, inbound.into(), first, end, Arc::default()),
+                exchange: AppendStream::new(input.into(), outbound, inbound.into(), first, end, Arc::default(), 2),
                 openraft,
                 sent,
                 follower,

@@ -259,6 +259,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
+        self.shared.pace.spares.suspend();
         let wire = wire::encode_transfer_request(route, &request);
         let call =
             async { wire::decode_transfer_reply(peer.control.transfer_leader(wire).await?.into_inner(), &request) };

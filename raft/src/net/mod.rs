@@ -13,6 +13,7 @@ pub(crate) mod refusals;
 pub(crate) mod senders;
 pub(crate) mod service;
 pub(crate) mod snapshot;
+pub(crate) mod spare;
 pub(crate) mod wire;
 
 use std::time::Duration;

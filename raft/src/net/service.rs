@@ -219,6 +219,7 @@ impl peer::peer_server::Peer for Service {
     async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
         use peer::read_index_reply::Outcome;
         let (core, request) = self.accept(request, |request| &request.route)?;
+        core.factory.pace.spares.suspend();
         if request.has_watcher {
             core.factory.pace.record_follower_watcher();
             core.queue.flush();

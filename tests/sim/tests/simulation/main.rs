@@ -18,6 +18,7 @@ mod poller;
 mod recorder;
 mod run;
 mod slow_disks;
+mod spares;
 mod verdict;
 
 use run::{Outcome, derive_seeds};

@@ -12,7 +12,7 @@ const SLOW_SYNC_MS: u64 = 1500;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a test on several clusters.
-fn run_on_clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
+pub(crate) fn run_on_clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
     for seed in 0..5u64 {
         block_on_seeded_runtime(seed, async {
             Environment::install(seed, None);
@@ -27,7 +27,7 @@ fn run_on_clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
     }
 }
 
-async fn wait_for_leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
+pub(crate) async fn wait_for_leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
     let until = Instant::now() + within;
     loop {
         if let Some(leader) = hosts.iter().find(|host| host.is_leader()) {
