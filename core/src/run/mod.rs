@@ -180,7 +180,7 @@ impl RunResult {
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
         let most = limits::RESULT_BYTES_MAX;
-        if matches!(self.verdict, Verdict::Success | Verdict::Printed) && self.result.len() > most {
+        if self.verdict.is_success() && self.result.len() > most {
             let reason = format!("its result has more than {most} bytes; keep it elsewhere, and pass on where it is");
             self.verdict = Verdict::Failure { reason };
             self.result = Vec::new();
@@ -606,6 +606,11 @@ impl Run {
 }
 
 impl Verdict {
+    /// Whether the attempt has succeeded.
+    pub fn is_success(&self) -> bool {
+        matches!(self, Self::Success | Self::Printed)
+    }
+
     /// Returns the verdict's name as it appears in the ledger and in logs.
     pub fn as_str(&self) -> &'static str {
         self.into()

@@ -6,6 +6,7 @@ use crate::api::CallerApi;
 use crate::api::access::secrets::namespace_or_default;
 use crate::api::tasks::changes::key_reused_error;
 use crate::auth::origin;
+use crate::leader::LeaderTerm;
 use crate::leader::cluster::disk_guard;
 use crate::shared::StopOnFault;
 use crate::state;
@@ -15,6 +16,7 @@ use sched_core::access::{ActionSummary, NamespaceRules};
 use sched_core::call::Call;
 use sched_core::config::Config;
 use sched_core::hash::content_hash;
+use sched_core::ids::RunId;
 use sched_core::ids::{RequestKey, TaskId};
 use sched_core::jobs::{APP_LABEL, CallOptions, CallStage, NewCall};
 use sched_core::limits::DURATION_MS_MAX;
@@ -56,9 +58,9 @@ pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<
     let commands = items.len();
     // A large call may fill its log entry, and `AssignSubmitted` would then follow the command of another caller.
     let term = api.leadership.term().filter(|_| count == 1 && is_small);
-    let reservation = term.as_ref().and_then(|term| {
-        term.registry.reserve(&immediate_run_requirements(&api.replica.shared_view(), &items.first()?.command)?)
-    });
+    let reservation = term
+        .as_ref()
+        .and_then(|term| term.registry.reserve(&immediate_run_requirements(term, &items.first()?.command)?));
     let sessions = reservation.iter().map(|reservation| reservation.session);
     items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
     let (mut runs, mut positions) = (vec![v1::RunId::default(); count], positions.into_iter());
@@ -167,11 +169,18 @@ fn default_definition(view: &impl View, namespace: &str, name: &str) -> Result<(
 }
 
 /// Returns what the command's first call requires of a worker, if it can start at once without passing other calls of its job.
-fn immediate_run_requirements(view: &impl View, command: &Command) -> Option<WorkerRequirements> {
+fn immediate_run_requirements(term: &LeaderTerm, command: &Command) -> Option<WorkerRequirements> {
     let Command::Enqueue { namespace, calls, .. } = command else { return None };
     let call = calls.first().filter(|call| call.due.is_none() && call.options.queue.is_none())?;
-    let status = state::read_task_status(view, find_job(view, namespace, &call.job)?).or_stop()?;
-    let is_first = status.job.as_ref()?.count(&CallStage::WAITING) == 0;
+    let view = &term.replica.shared_view();
+    let job = find_job(view, namespace, &call.job)?;
+    let status = state::read_task_status(view, job).or_stop()?;
+    // Calls whose assignment is on its way do not count. Otherwise, once a call has needed a second entry, so would all that follow it
+    // within two commits of each other.
+    let assigning = Vec::from_iter(term.registry.slots().assigning().iter().filter(|run| run.task == job).copied());
+    let is_ready = |run: &&RunId| state::read_run(view, **run).or_stop().is_some_and(|run| run.state.is_ready());
+    let waiting = usize::try_from(status.job.as_ref()?.count(&CallStage::WAITING)).ok()?;
+    let is_first = waiting <= assigning.len() && assigning.iter().filter(is_ready).take(waiting).count() == waiting;
     (is_first && status.pause.is_none() && status.policy.run.group.is_none())
         .then(|| WorkerRequirements::for_task(&status))
 }

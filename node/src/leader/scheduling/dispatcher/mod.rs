@@ -20,7 +20,6 @@ use futures::{FutureExt, StreamExt};
 use ready::{PlannedAssignment, ReadyList};
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::limits::{ENTRY_BYTES_MAX, RESULT_BYTES_MAX};
-use sched_core::run::Verdict;
 use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_raft::ProposeError;
@@ -84,6 +83,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut 
         slots.end_reservations();
         for round in ended {
             *pace.in_flight_count_mut(&round) -= 1;
+            if !round.rides {
+                slots.assigning().clear();
+            }
             for planned in round.planned {
                 slots.release(planned.item.session, planned.item.run, None);
                 list.requeue(&planned);
@@ -148,7 +150,7 @@ fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Res
 
 /// Whether neither a next try nor the worker's further results wait for this report.
 fn can_wait_long(report: &Report) -> bool {
-    matches!(&report.item.command, Command::Complete { result, .. } if result.verdict == Verdict::Success)
+    matches!(&report.item.command, Command::Complete { result, .. } if result.verdict.is_success())
         && !report.link.awaits_reports.load(Ordering::Relaxed)
 }
 
@@ -169,7 +171,11 @@ fn apply_effects(
     loop {
         match first.take().unwrap_or_else(|| effects.try_recv()) {
             Ok(batch) => {
-                batch.iter().for_each(|effect| apply_effect(slots, list, effect));
+                for (index, effect) in batch.iter().enumerate() {
+                    if !is_assigned_at_once(effect, &batch[index..]) {
+                        apply_effect(slots, list, effect);
+                    }
+                }
                 if batch.contains(&LeaderHint::AccessChanged) {
                     slots.load_limits(&shared.replica.view()).or_stop();
                 }
@@ -183,6 +189,16 @@ fn apply_effects(
             Err(TryRecvError::Empty | TryRecvError::Closed) => return,
         }
     }
+}
+
+/// Whether the effect announces a ready run that the next command has assigned. Searching the ready list for it would only delay its start.
+fn is_assigned_at_once(effect: &LeaderHint, following: &[LeaderHint]) -> bool {
+    const LOOKAHEAD: usize = 8;
+    let LeaderHint::RunReady(place) = effect else { return false };
+    following
+        .iter()
+        .take(LOOKAHEAD)
+        .any(|next| matches!(next, LeaderHint::StartAttempt { run, .. } if *run == place.run))
 }
 
 fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint) {
@@ -239,6 +255,7 @@ fn plan_dispatch_batch(
             *list = ReadyList::default();
         }
         planned = list.plan_assignments(&view, slots).or_stop();
+        slots.assigning().extend(planned.iter().map(|planned| planned.item.run));
     }
     DispatchBatch { reports, planned, rides: false }
 }

@@ -223,7 +223,12 @@ impl PolledConnection {
             self.leave(poll).await?;
             return Ok(PollReply::default());
         }
-        let mut is_urgent = false;
+        // The entry of a reserved run was sent too early to confirm this poll. A round that began only after its commit would delay the
+        // start by a round trip, and the next poll would be late in turn.
+        let mut is_urgent = self.term.registry.has_reservation(self.worker.session);
+        if is_urgent {
+            self.term.registry.urgent_beat.notify_one();
+        }
         while !self.worker.link.is_closed() {
             self.receive_queued(&poll);
             let due_at = if self.recorded.is_empty() { until } else { report_at };

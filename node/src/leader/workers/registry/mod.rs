@@ -403,6 +403,11 @@ impl WorkerRegistry {
         Some(Reservation { registry: self, session })
     }
 
+    /// Whether a slot of this session is reserved.
+    pub(crate) fn has_reservation(&self, id: SessionId) -> bool {
+        self.state.lock().sessions.get(&id).is_some_and(|entry| entry.reserved > 0)
+    }
+
     /// Stores an attempt's progress. To bound memory use, progress is stored only if the run could be occupying one of the session's slots.
     ///
     /// A slot held by a [`Reservation`] also counts, because the worker can report progress before the dispatcher has seen the assignment.

@@ -30,6 +30,8 @@ pub(super) struct FreeSlotIndex {
     freed: BTreeSet<SessionId>,
     /// Whether the dispatcher still has unassigned ready runs that may fit the free slots.
     has_backlog: bool,
+    /// The runs that the dispatcher's latest batch assigns, while that batch is in flight.
+    assigning: Vec<RunId>,
 }
 
 /// A worker slot that a run occupies.
@@ -332,6 +334,11 @@ impl Slots<'_> {
     /// Records whether the dispatcher still has unassigned ready runs that may fit the free slots.
     pub(in crate::leader) fn set_backlog(&mut self, has_backlog: bool) {
         self.0.index.has_backlog = has_backlog;
+    }
+
+    /// Returns the runs whose assignment the dispatcher has just proposed. A new run cannot overtake them.
+    pub(crate) fn assigning(&mut self) -> &mut Vec<RunId> {
+        &mut self.0.index.assigning
     }
 
     /// Marks a worker as drained or not.
