@@ -38,7 +38,7 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::jobs::ReleaseId;
 use sched_proto::rpc::Rpc;
-use sched_proto::v1::ApplyAppRequest;
+use sched_proto::v1::{ApplyAppReply, ApplyAppRequest};
 use sched_storage::StateView;
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -56,6 +56,8 @@ pub(crate) struct ApiContext {
     publishing: [tokio::sync::Mutex<()>; 32],
     /// Publications that wait for other workers to leave, by release.
     held_back: parking_lot::Mutex<BTreeMap<ReleaseId, Arc<HeldBackPublication>>>,
+    /// The latest publication of each release, if it had nothing to change.
+    settled: parking_lot::Mutex<BTreeMap<ReleaseId, SettledPublication>>,
 }
 
 /// A worker's request to publish its jobs, whose new options do not hold yet.
@@ -64,6 +66,13 @@ struct HeldBackPublication {
     call: Arc<ApplyAppRequest>,
     /// Workers that disagree.
     waiting_for: Vec<String>,
+}
+
+/// A publication that has changed nothing. Repeating it gives the same reply until the next log entry is applied.
+struct SettledPublication {
+    applied_index: u64,
+    call: Arc<ApplyAppRequest>,
+    reply: ApplyAppReply,
 }
 
 impl ApiContext {
@@ -75,6 +84,7 @@ impl ApiContext {
             forecast: Default::default(),
             publishing: Default::default(),
             held_back: Default::default(),
+            settled: Default::default(),
         }
     }
 }

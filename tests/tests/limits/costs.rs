@@ -80,6 +80,23 @@ fn job_in_a_steady_load_needs_one_entry_one_poll_and_four_messages_between_nodes
 }
 
 #[test]
+fn workers_that_publish_the_same_jobs_again_need_no_quorum_round() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (node, began) = (&cluster.nodes[0], Instant::now());
+        let jobs = json!([{"name": "shop.send", "schedule": {"manual": true}, "action": {"queue": "shop"}}]);
+        let before = count_messages(node).await?;
+        for _ in 0..JOBS {
+            node.http(("PUT", "/v1/apps/shop/tasks?version=1"), &[], &jobs.to_string()).await?.json()?;
+        }
+        let after = count_messages(node).await?;
+        // The first publication after each log entry needs a round, and so do timers.
+        let (entries, rounds) = (after[0] - before[0], after[3] - before[3]);
+        ensure!(rounds <= 5.0 + entries + 2.0 * began.elapsed().as_secs_f64(), "{rounds} rounds, {entries} entries");
+        Ok(())
+    });
+}
+
+#[test]
 fn idle_leader_seldom_wakes_and_sends_little() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         cluster.run_sample_task().await?;
@@ -90,8 +107,8 @@ fn idle_leader_seldom_wakes_and_sends_little() {
         let ([wake_ups, bytes], after) = (count_wake_ups_and_bytes(leader)?, count_messages(leader).await?);
         for (name, count, most) in [
             ("heartbeats", after[2] - messages[2], 15.0),
-            ("wake-ups", wake_ups - work[0], 80.0),
-            ("bytes", bytes - work[1], 4000.0),
+            ("wake-ups", wake_ups - work[0], 50.0),
+            ("bytes", bytes - work[1], 3000.0),
         ] {
             let rate = count / began.elapsed().as_secs_f64();
             println!("costs: {rate:.0} {name} a second");

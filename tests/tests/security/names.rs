@@ -212,3 +212,17 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
         FakeWorker::open_session(node, cluster.keys.admin(), of_node).await.map(drop)
     });
 }
+
+#[test]
+fn remembered_reply_to_a_publication_is_only_for_its_namespace() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (owner, other) =
+            (token_in(cluster, "app", "default").await?, token_in(cluster, "submitter", "shop").await?);
+        let tasks = json!([{"name": "bank.close", "schedule": {"manual": true}, "action": {"queue": "bank"}}]);
+        for (token, status) in [(&owner, 200), (&owner, 200), (&other, 403)] {
+            let reply = call(cluster, token, ("PUT", "/v1/apps/bank/tasks?version=1"), &tasks).await?;
+            ensure!(reply.status == status, "{reply:?}");
+        }
+        Ok(())
+    });
+}

@@ -8,7 +8,7 @@ use crate::api::access::secrets::namespace_or_default;
 use crate::api::idempotency::RequestContext;
 use crate::api::tasks::apply::{submit_command, update_command};
 use crate::api::tasks::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables, load_task};
-use crate::api::{CallerApi, HeldBackPublication};
+use crate::api::{CallerApi, HeldBackPublication, SettledPublication};
 use crate::auth::origin;
 use crate::leader::cluster::disk_guard;
 use crate::shared::StopOnFault;
@@ -40,20 +40,34 @@ use tonic::Code;
 const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
 /// Maximum number of workers that a reply lists as holding up a change.
 const NAMED_WORKERS_MAX: usize = 10;
-/// Maximum number of publications that the leader remembers for [`complete_deployments`].
-const HELD_BACK_MAX: usize = 16;
+/// Maximum number of publications that the leader remembers as held back, and as settled.
+const REMEMBERED_MAX: usize = 16;
 
 pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
     call.namespace = namespace_or_default(call.namespace);
     check_and_label_jobs(&mut call)?;
+    // All workers of a release repeat the same call. They need no quorum for this reply, because a deposed leader can only delay a change
+    // until their next call.
+    let (own, applied_index) =
+        (ReleaseId::new(&call.namespace, &call.app, &call.version), api.replica.metrics().applied_index);
+    if let Some(settled) =
+        api.settled.lock().get(&own).filter(|it| it.applied_index == applied_index && *it.call == call)
+    {
+        api.caller.access.check_namespace(&call.namespace)?;
+        return Ok(settled.reply.clone());
+    }
     api.read(Call::ApplyApp).await?.1.check_namespace(&call.namespace)?;
     // Another release must not see a new definition before it is published, or it would take the new policies for an operator's.
     let _lock = api.publishing[stable_hash(call.namespace.as_bytes()) as usize % api.publishing.len()].lock().await;
     let (call, mut tries) = (Arc::new(call), 1..TRIES_ON_CONFLICT_MAX);
     loop {
         let (now, owned, sent) = (api.leader_time().await?, api.clone(), call.clone());
-        let Plan { own, mut reply, changes, retirements, .. } =
+        let Plan { mut reply, changes, retirements, may_create, .. } =
             api.compute(move || Plan::new(&owned, &sent, now)).await??;
+        if may_create && changes.is_empty() && retirements.iter().all(|(_, changes)| changes.is_empty()) {
+            let settled = SettledPublication { applied_index, call: call.clone(), reply: reply.clone() };
+            remember(&mut api.settled.lock(), own, settled);
+        }
         match changes.propose(api, now).await {
             // An operator has just changed one of the jobs, or a call has created it.
             Err(ApiError(status))
@@ -73,14 +87,18 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
         let mut held_back = api.held_back.lock();
         held_back.remove(&own);
         if !reply.waiting_for.is_empty() {
-            if held_back.len() == HELD_BACK_MAX {
-                held_back.pop_first();
-            }
             let (caller, waiting_for) = (api.caller.clone(), reply.waiting_for.clone());
-            held_back.insert(own, Arc::new(HeldBackPublication { caller, call, waiting_for }));
+            remember(&mut held_back, own, Arc::new(HeldBackPublication { caller, call, waiting_for }));
         }
         return Ok(reply);
     }
+}
+
+fn remember<T>(publications: &mut BTreeMap<ReleaseId, T>, release: ReleaseId, publication: T) {
+    if publications.len() == REMEMBERED_MAX && !publications.contains_key(&release) {
+        publications.pop_first();
+    }
+    publications.insert(release, publication);
 }
 
 /// Repeats the publications that no old worker holds back any more. The new workers would do so within seconds, but an operator who
@@ -193,6 +211,8 @@ struct Plan {
     /// The releases of the jobs whose queues the caller does not serve. They keep the [`FAILURE_JOB`] while they have no workers, because
     /// their calls can expire or become LOST meanwhile.
     other_programs: BTreeSet<ReleaseId>,
+    /// False while the disks are full. New jobs are then left to a later call, so that workers can still start and work off a backlog.
+    may_create: bool,
     reply: ApplyAppReply,
     /// Changes of the jobs that the caller defines.
     changes: Changes,
@@ -213,9 +233,8 @@ impl Plan {
         // Programs that are gone for good must leave room for new releases.
         let other_programs = releases.into_iter().take(RELEASES_MAX / 2).collect();
         let (reply, changes, retirements) = Default::default();
-        let mut plan = Self { own, workers, other_programs, reply, changes, retirements };
-        // While the disks are full, leave new jobs to a later call. Workers must still be able to start, and to work off a backlog.
         let may_create = disk_guard::reject_if_disks_low(&api.leadership).is_ok();
+        let mut plan = Self { own, workers, other_programs, may_create, reply, changes, retirements };
         for (index, sent) in call.tasks.iter().enumerate() {
             let old = stored.remove(sent.name());
             if old.is_some() || may_create {
@@ -338,6 +357,10 @@ struct Changes {
 }
 
 impl Changes {
+    fn is_empty(&self) -> bool {
+        self.definitions.is_empty() && self.publications.is_empty()
+    }
+
     /// Tries the commands on a copy of the tables, and proposes them only if they all succeed. If one job is invalid, no job is changed.
     async fn propose(self, api: &CallerApi, now: Timestamp) -> Result<(), ApiError> {
         let (context, mut definitions) = (RequestContext::without_key(&api.caller), Vec::new());
