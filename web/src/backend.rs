@@ -5,7 +5,7 @@
 
 use crate::problem::Problem;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderMap, Request, Response, header};
+use axum::http::{Extensions, HeaderMap, Request, Response, Uri, header};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use sched_core::Timestamp;
@@ -34,6 +34,9 @@ pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub trait Backend: Send + Sync {
     /// Serves a gRPC call as if it had arrived on the client port.
     async fn call(&self, request: Request<Body>) -> Response<Body>;
+
+    /// Whether a request for this call may have its message in an [`Unencoded`] extension instead of its body. The reply then has one too.
+    fn takes_unencoded(&self, call: Call) -> bool;
 
     /// Authenticates the caller of a request before its body is read. If the request changes state, the caller needs permission for all
     /// `calls`, and the request counts against the token's rate limit.
@@ -75,6 +78,10 @@ pub trait Backend: Send + Sync {
     /// Returns the service that signs people on with identity providers.
     fn sign_on(&self) -> &dyn SignOn;
 }
+
+/// A message that stays in this process, and so needs no encoding. Its request passes the same checks as any other.
+#[derive(Clone)]
+pub struct Unencoded<T>(pub T);
 
 /// The purpose for which a person signs on with an identity provider.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -152,7 +159,21 @@ impl InProcessTransport {
 
     /// Makes a call, and returns its reply.
     pub(crate) async fn unary<R: UnaryRpc>(self, message: R) -> Result<R::Reply, Problem> {
-        Ok(Stub::new(self).unary(tonic::Request::new(message)).await?.into_inner())
+        if !self.node.takes_unencoded(R::CALL) {
+            return Ok(Stub::new(self).unary(tonic::Request::new(message)).await?.into_inner());
+        }
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = Uri::from_static(R::PATH);
+        (*request.headers_mut(), *request.extensions_mut()) = (self.headers, self.extensions);
+        request.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+        request.extensions_mut().insert(Unencoded(message));
+        let mut response = self.node.call(request).await;
+        match response.extensions_mut().remove() {
+            Some(Unencoded(reply)) => Ok(reply),
+            None => {
+                Err(Status::from_header_map(response.headers()).unwrap_or_else(|| Status::internal("no reply")).into())
+            }
+        }
     }
 }
 

@@ -15,7 +15,7 @@ mod occurrences;
 mod problem;
 
 pub use api::{PREFIX, handle_unknown_path};
-pub use backend::{Backend, SignOn, SignOnGoal};
+pub use backend::{Backend, SignOn, SignOnGoal, Unencoded};
 pub use dashboard::sign_on_url;
 
 use axum::Router;

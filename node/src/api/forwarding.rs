@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::BoxFuture;
+use tonic::codegen::{Body as _, BoxFuture};
 use tower::ServiceExt;
 
 /// How long a call waits for an election. The client's deadline may be shorter.
@@ -87,6 +87,8 @@ async fn admit_and_route(
         None => origin::with_unconfirmed_reads(unconfirmed, origin::with_origin(origin, service(request)))
             .await
             .map_err(|never| match never {}),
+        // The message is unencoded, because this node was the leader a moment ago. The caller tries again.
+        Some(leader) if request.body().is_end_stream() => Err(status::not_leader(Some(&leader.client_address))),
         Some(leader) => Box::pin(forward(api, request, leader, origin)).await,
     }
 }

@@ -3,7 +3,7 @@
 //! These steps are plain function calls. If they were router layers, each layer would clone and box the inner services and futures on every
 //! call.
 
-use super::service::Handlers;
+use super::service::{Handlers, RpcResult};
 use super::{ApiContext, forwarding};
 use crate::auth;
 use crate::shared::shares::Pool;
@@ -13,10 +13,12 @@ use http_body_util::BodyExt as _;
 use sched_core::call::Call;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::metadata::{FORWARDED_FOR, WORKER_RELAY_KEY};
+use sched_proto::rpc::Rpc;
 use sched_proto::v1::access_server::{self, AccessServer};
 use sched_proto::v1::maintenance_server::{self, MaintenanceServer};
-use sched_proto::v1::scheduler_server::{self, SchedulerServer};
-use sched_proto::worker::worker_gateway_server::{self, WorkerGatewayServer};
+use sched_proto::v1::scheduler_server::{self, Scheduler as _, SchedulerServer};
+use sched_proto::worker::worker_gateway_server::{self, WorkerGateway as _, WorkerGatewayServer};
+use sched_web::Unencoded;
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -29,6 +31,8 @@ use tower::Service as _;
 const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Retry delay for a worker whose stream is rejected because this node already relays too many streams to the leader.
 const RELAY_RETRY_AFTER_MS: u64 = 1000;
+
+type Handler<R> = fn(&Handlers, tonic::Request<R>) -> futures::future::BoxFuture<'_, RpcResult<<R as Rpc>::Reply>>;
 
 /// A gRPC service of the client port.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,6 +74,7 @@ pub(crate) struct GrpcServices {
     short: Arc<Semaphore>,
     /// Limits the number of worker streams that this node relays to the leader. Each stream uses a connection on both nodes.
     relays: Arc<Semaphore>,
+    handlers: Arc<Handlers>,
     scheduler: SchedulerServer<Handlers>,
     access: AccessServer<Handlers>,
     maintenance: MaintenanceServer<Handlers>,
@@ -85,6 +90,7 @@ impl GrpcServices {
             callers,
             short: Arc::new(Semaphore::new(api.config.calls_max as usize)),
             relays: Arc::new(Semaphore::new(api.config.connections_max.div_ceil(4) as usize)),
+            handlers: handlers.clone(),
             scheduler: SchedulerServer::from_arc(handlers.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
@@ -140,13 +146,34 @@ impl GrpcServices {
     }
 
     /// Passes a request to a service. There is no `poll_ready`, because the generated services are always ready.
-    fn call(&self, service: Service, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
+    fn call(&self, service: Service, mut request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
+        if let Some(Unencoded(message)) = request.extensions_mut().remove() {
+            return self.call_unencoded(request.map(|_| message), |handlers, request| handlers.poll(request));
+        }
+        if let Some(Unencoded(message)) = request.extensions_mut().remove() {
+            return self.call_unencoded(request.map(|_| message), |handlers, request| handlers.enqueue(request));
+        }
         match service {
             Service::Scheduler => self.scheduler.clone().call(request),
             Service::Access => self.access.clone().call(request),
             Service::Maintenance => self.maintenance.clone().call(request),
             Service::Workers => self.workers.clone().call(request),
         }
+    }
+
+    fn call_unencoded<R: Rpc>(
+        &self,
+        request: Request<R>,
+        handler: Handler<R>,
+    ) -> BoxFuture<Response<Body>, Infallible> {
+        let handlers = self.handlers.clone();
+        Box::pin(async move {
+            Ok(handler(&handlers, tonic::Request::from_http(request)).await.map_or_else(Status::into_http, |reply| {
+                let mut response = Response::default();
+                response.extensions_mut().insert(Unencoded(reply.into_inner()));
+                response
+            }))
+        })
     }
 
     /// Passes a gRPC call to the service that its request path names. The call can come from the network, or from this node's own HTTP API

@@ -30,6 +30,10 @@ impl Backend for WebBackend {
         self.grpc.route(request).await
     }
 
+    fn takes_unencoded(&self, call: Call) -> bool {
+        matches!(call, Call::Poll | Call::Enqueue) && self.api.is_leading()
+    }
+
     async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
         auth::authenticate_http(&self.api.auth, request, calls).await
     }
