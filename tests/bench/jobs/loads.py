@@ -128,6 +128,15 @@ def midnight(lab, start, count=100_000):
     return {**row, "missed": status["missed"], "urgent_ms": lateness_ms(run), "elections": status["term"] - term}
 
 
+def burst(lab, start, count=30_000):
+    """Like `midnight`, but it has no deadline that a slow machine could miss. It trains the compiler."""
+    cluster = start(lab, history=0)
+    cluster.submit([task(schedule={"cron": "*/20 * * * * *"})] * count)
+    end = lab.meter()
+    until(lambda: cluster.finished() >= 2 * count, 900)
+    return end(cluster.finished())
+
+
 def recurring(lab, start, rate=300):
     """Tasks recur every 10 s, with due times that are spread over all milliseconds."""
     cluster = start(lab)
@@ -308,14 +317,28 @@ def distant(lab, start, seconds=600, count=30_000):
     return {**row, "enqueued_s": end(count)["jobs_s"], "elections": cluster.status()["term"] - term}
 
 
+def failover(lab, start):
+    """The leader is killed during 100 jobs a second. The figure is the longest time without a start."""
+    cluster = start(lab, history=0)
+    jobs, leader = cluster.worker(16), lab.servers[cluster.addresses.index(cluster.leader())]
+    lab.other(*cluster.command("feed", 100, 60))
+    until(lambda: len(jobs) >= 400, step=0.02)
+    leader.kill()
+    until(lambda: len(jobs) >= 500, step=0.02)
+    return {"gap_ms": max(at - before for (before, _), (at, _) in zip(jobs[300:], jobs[301:]))}
+
+
 def idle(lab, start, count=200):
-    """A cluster has nothing to do; then it gets workers that have nothing to do. Traffic is that of the whole loopback device."""
+    """A cluster has nothing to do; then it gets library workers that have nothing to do. Traffic is that of the whole loopback device."""
     cluster, counter = start(lab, history=0), Path("/sys/class/net/lo/statistics/tx_bytes")
     time.sleep(5)
     before, end = int(counter.read_text()), lab.meter()
     time.sleep(10)
     row, sent = end(0), int(counter.read_text()) - before
-    with_workers = idle_workers(lab, lambda _: cluster, count)["core_percent"]
+    cluster.worker(count, verb="idle")
+    until(lambda: cluster.status()["workers"] == 3 + count, step=1)
+    time.sleep(3)
+    with_workers = watch(cluster, 10)["core_percent"]
     return {**row, "mb_day": sent / row["seconds"] * 0.0864, "workers_percent": with_workers - row["core_percent"]}
 
 

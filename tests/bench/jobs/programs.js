@@ -1,8 +1,10 @@
 // Client and worker of the system BENCH_SYSTEM at BENCH_PORT, with jobs that do nothing.
-//   node programs.js work SLOTS PREFETCH | poll SLOTS | fill COUNT | feed RATE SECONDS [BYTES] | cron COUNT EXPRESSION
+//   node programs.js work SLOTS PREFETCH | poll SLOTS | idle WORKERS | fill COUNT | feed RATE SECONDS [BYTES] | cron COUNT EXPRESSION
 // Ten times a second, the worker appends the start of each job and its lateness, in milliseconds, to the file BENCH_STARTS.
 const { randomBytes } = require("node:crypto");
 const { appendFileSync } = require("node:fs");
+const { connect } = require("node:net");
+const { createInterface } = require("node:readline");
 const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT, BENCH_APP } = process.env;
 const [verb, a, b, bytes] = process.argv.slice(2);
 const now = () => performance.timeOrigin + performance.now();
@@ -31,7 +33,17 @@ const systems = {
         for (const attempt of recorded) unrecorded.delete(attempt);
       }
     }
-    return { work, poll: (slots) => void poll(slots), add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
+    async function idle(count) {
+      process.setMaxListeners(0);
+      // One after the other, because each needs a core for a quarter of a second to start.
+      times(count, (n) => setTimeout(() => app.work({ name: `idle-${n}` }), 350 * n));
+    }
+    return { work, idle, poll: (slots) => void poll(slots), add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
+  },
+  async floor() {
+    const socket = connect({ port: verb == "work" ? +process.env.BENCH_WORKER_PORT : +port, host: "127.0.0.1", noDelay: true });
+    createInterface(socket).on("line", (line) => line && started(JSON.parse(line).due));
+    return { work() {}, add: (job) => socket.write(`${JSON.stringify(job)}\n`) };
   },
   async graphile() {
     const { run, makeWorkerUtils, Logger } = require("graphile-worker");
@@ -62,7 +74,7 @@ const systems = {
 (async () => {
   const system = await systems[BENCH_SYSTEM]();
   const job = () => ({ due: now(), pad });
-  if (verb == "work" || verb == "poll") {
+  if (["work", "poll", "idle"].includes(verb)) {
     await (system[verb] ?? system.work)(+a, +b);
     return setInterval(() => jobs.length && (appendFileSync(BENCH_STARTS, `${jobs.join(" ")}\n`), (jobs = [])), 100);
   }

@@ -13,20 +13,21 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
 PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
-PEERS = NODE_PEERS | PYTHON_PEERS
+PEERS = NODE_PEERS | PYTHON_PEERS | {"floor": "the floor"}
 DEEP = "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
     "ordinary": ("ordinary loads, after 20,000 calls", "backlog_us busy_us quiet_us p50_ms mib", ["bullmq"]),
     "idle": ("an idle cluster with three workers", "core_percent mb_day workers_percent", []),
+    "failover": ("the leader is killed at 100 jobs a second", "gap_ms", []),
     "midnight": ("100,000 cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "cron": ("20,000 cron tasks for one worker", "last_start_s us", ["bullmq"]),
     "backlog": ("backlog of 10,000, 16 slots", "jobs_s us last_to_first", NODE_PEERS),
     "python": ("Python: backlog of 10,000, 4 processes", "jobs_s us", PYTHON_PEERS),
     "python_quiet": ("Python: 20 jobs a second", "p50_ms p99_ms", PYTHON_PEERS),
-    "quiet": ("20 jobs a second", "p50_ms p99_ms", NODE_PEERS),
+    "quiet": ("20 jobs a second", "us p50_ms p99_ms", [*NODE_PEERS, "floor"]),
     "prefetch": ("backlog, one slot, syncs of 2 ms, prefetch of 100", "jobs_s us", NODE_PEERS),
-    "steady": ("100 jobs a second, one by one", "us syncs p99_ms", NODE_PEERS),
+    "steady": ("100 jobs a second, one by one", "us syncs p99_ms", [*NODE_PEERS, "floor"]),
     "recurring": ("300 recurring runs a second", "us syncs p99_ms", []),
     "history": ("20,000 tasks with a full history", "us", []),
     "unserved": ("1,000 queues without a worker", "wait_ms", []),
@@ -63,6 +64,7 @@ FIGURES = {
     "backlog_us": "processor time of a job in a backlog, µs",
     "busy_us": "at 100 jobs a second, µs",
     "quiet_us": "at 20 jobs a second, µs",
+    "gap_ms": "no job starts for, ms",
     "mb_day": "traffic, MB a day",
     "workers_percent": "200 idle workers add, % of a core",
     "mib": "memory, MiB",

@@ -146,6 +146,17 @@ class Sched(System):
         return {name.removeprefix("sched_").removesuffix("_total"): float(value) for name, value in lines}
 
 
+class Floor(System):
+    """A bare program that syncs each job in two processes. It serves one client and one worker."""
+
+    def __init__(self, lab):
+        self.lab, self.ports = lab, free_ports(2)
+        os.environ["BENCH_WORKER_PORT"] = str(self.ports[1])
+        subprocess.run(["cc", "-O2", "-o", lab.dir / "floor", HERE / "floor.c"], check=True)
+        lab.server(lab.dir / "floor", *self.ports)
+        until((lab.dir / "leader.log").exists)
+
+
 class Bullmq(System):
     """Valkey with two replicas, each of which syncs every write. The primary does not wait for them."""
 
