@@ -49,6 +49,8 @@ const SLEEP_MAX: Duration = Duration::from_secs(5);
 const WORKER_CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(150);
 /// During a pause between batches, the ticker checks at this interval whether the workers have taken the new runs.
 const WORKER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// A backlog waits for an entry with a higher priority that is due within this time. A full batch takes about as long on a busy machine.
+const URGENT_LOOKAHEAD_MS: i64 = 100;
 
 /// Maps each priority to a time called its *head*. No entry with that priority in the waiting queue is due before this time.
 type EarliestDueByPriority = BTreeMap<i8, Timestamp>;
@@ -89,6 +91,13 @@ impl TickerWaker {
         }
     }
 
+    /// Returns the time until an entry above this priority is due, if that is within [`URGENT_LOOKAHEAD_MS`].
+    fn time_until_urgent(&self, priority: i8, now: Timestamp) -> Option<Duration> {
+        let first = self.heads.lock().range(priority.checked_add(1)?..).map(|(_, head)| *head).min()?;
+        let wait_ms = first.max(now).millis_since(now);
+        (wait_ms <= URGENT_LOOKAHEAD_MS).then(|| Duration::from_millis(wait_ms.unsigned_abs()))
+    }
+
     /// Removes and returns the priorities whose earliest due time has been reached. After the ticker has processed a batch, it stores these
     /// priorities again with their new due times.
     fn take_due_priorities(&self, now: Timestamp) -> EarliestDueByPriority {
@@ -103,6 +112,8 @@ enum Selection {
     Front,
     /// Skips the namespace whose entry is at the front of the queue, so that one namespace's backlog cannot starve the other namespaces.
     OtherNamespaces,
+    /// Only the entries above the priority of a backlog, so that they do not wait for a full batch.
+    Above(i8),
 }
 
 /// The due entries that the ticker proposes together.
@@ -162,16 +173,27 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     wake.request_full_scan();
     let mut ready_before_burst = u64::MAX;
     let mut next_turn: Option<Instant> = None;
+    // The priority of the backlog. It is `None` after a batch of urgent entries, so that the backlog gets at least every other batch.
+    let mut backlog = None;
     loop {
         sleep_until_due(&term.clock, wake).await;
+        let urgent_in = backlog.and_then(|priority| wake.time_until_urgent(priority, term.clock.now()));
+        if let Some(wait) = urgent_in {
+            tokio::time::sleep(wait).await;
+        }
+        let overtaken = backlog.take_if(|_| urgent_in.is_some());
         let (began, now) = (Instant::now(), term.clock.now());
         // Take the due times from `wake` first, and only then open a view of the tables. This order ensures that the view contains the
         // queue entries for those times. The next batch handles any due times that are added to `wake` later.
         let heads = wake.take_due_priorities(now);
         let view = term.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
-        let turn_at = next_turn.take().unwrap_or(began + TURN_INTERVAL);
-        let selection = if began < turn_at { Selection::Front } else { Selection::OtherNamespaces };
+        let turn_at = next_turn.take_if(|_| overtaken.is_none()).unwrap_or(began + TURN_INTERVAL);
+        let selection = match overtaken {
+            Some(priority) => Selection::Above(priority),
+            None if began < turn_at => Selection::Front,
+            None => Selection::OtherNamespaces,
+        };
         let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
         let Ok((round, kept)) = planned else {
             // Planning panicked, and `offload` has logged the panic. Continue with a new planner. The old planner held only cached data.
@@ -189,11 +211,13 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             continue;
         }
         if round.is_empty() {
+            backlog.take_if(|_| selection == Selection::Front);
             wake.merge_earliest_due_times(round.heads);
             continue;
         }
         ready_before_burst = if round.in_burst { ready_before_burst.min(round.ready) } else { round.ready };
         let burst = highest_due_priority(&round.heads, now);
+        backlog = burst.filter(|_| selection == Selection::Front);
         let settled = propose_due_batch(&term, &round).await;
         if selection == Selection::Front && (round.full || settled == DueBatchOutcome::Some) {
             next_turn = Some(turn_at);
@@ -398,6 +422,11 @@ impl Planner {
             return Ok(DueBatch { full: true, heads, ..round });
         }
         for (priority, head) in heads.into_iter().rev() {
+            if matches!(selection, Selection::Above(backlog) if priority <= backlog) {
+                round.full = true;
+                round.heads.insert(priority, head);
+                continue;
+            }
             let head = self.add_due_entries_in_range(
                 view,
                 keys::Waiting::with(priority).starting_at(head),

@@ -231,6 +231,19 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
     let fired: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(fired[..3], [urgent, plain, burst[0]]);
     assert_eq!(round.heads, [(-1, at(1000)), (100, at(9000))].into());
+
+    // Once the backlog has begun, they get a batch of their own, for which the backlog waits a moment.
+    wake.request_full_scan();
+    let heads = wake.take_due_priorities(at(1500));
+    let round = planner().plan_due_batch(&cluster.tables, heads, at(1500), false, Selection::Above(-1)).unwrap();
+    assert_eq!(Vec::from_iter(round.fires.iter().map(|item| item.task)), [urgent, plain]);
+    assert!(round.full && highest_due_priority(&round.heads, at(1500)) == Some(-1));
+    wake.merge_earliest_due_times(round.heads);
+    for (backlog, now, wait_ms) in
+        [(-1, 8899, None), (-1, 8900, Some(100)), (-1, 9001, Some(0)), (100, 9000, None), (i8::MAX, 9000, None)]
+    {
+        assert_eq!(wake.time_until_urgent(backlog, at(now)), wait_ms.map(Duration::from_millis), "{backlog} at {now}");
+    }
 }
 
 #[test]
