@@ -13,7 +13,7 @@ export PATH := $(CURDIR)/.tools/node/bin:$(PATH)
 # other features of the dependencies and compiles them again. PROFILE=release tests the programs that users run.
 PROFILE ?= prove
 PROGRAMS := cargo build --quiet --locked --profile $(PROFILE) --workspace --bins
-# What users run, in target/release. PGO=1 trains the compiler with the benchmarks.
+# What users run, in target/release. PGO=0 builds a slower node in less than half the time.
 RELEASE := scripts/release.sh
 JOBS = .tools/python/bin/python tests/bench/jobs/run.py $(LOADS) $(if $(AGAINST),--against $(AGAINST))
 

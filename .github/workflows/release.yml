@@ -1,5 +1,5 @@
 # Builds a release when a version is tagged: packages, archives and container images for x86-64 and arm64, the book, checksums, and the list of
-# crates in each program (SBOM). `make package PGO=1` builds the same on any Debian machine.
+# crates in each program (SBOM). `make package` builds the same on any Debian machine.
 name: release
 
 on:
@@ -35,7 +35,7 @@ jobs:
       # In the oldest supported Debian, because programs need at least the C library that they were built with.
       - name: Build
         run: |
-          docker run --rm --volume "$PWD:/src" --workdir /src --env PGO=1 --env FORMS="deb tar sbom" rust:1-bookworm \
+          docker run --rm --volume "$PWD:/src" --workdir /src --env FORMS="deb tar sbom" rust:1-bookworm \
             sh -c 'scripts/setup.sh sbom && make package'
       - name: Install the package on a new Debian, and run a task
         run: |
