@@ -336,7 +336,7 @@ def idle(lab, start, count=200):
     time.sleep(10)
     row, sent = end(0), int(counter.read_text()) - before
     cluster.worker(count, verb="idle")
-    until(lambda: cluster.status()["workers"] == 3 + count, step=1)
+    until(lambda: cluster.status()["workers"] == 3 + count, 600, 1)
     time.sleep(3)
     with_workers = watch(cluster, 10)["core_percent"]
     return {**row, "mb_day": sent / row["seconds"] * 0.0864, "workers_percent": with_workers - row["core_percent"]}

@@ -36,7 +36,11 @@ const systems = {
     async function idle(count) {
       process.setMaxListeners(0);
       // One after the other, because each needs a core for a quarter of a second to start.
-      times(count, (n) => setTimeout(() => app.work({ name: `idle-${n}` }), 350 * n));
+      const connected = async () => (await app.request("GET", "/status")).workers;
+      for (let n = 0, before = await connected(); n < count; n++) {
+        void app.work({ name: `idle-${n}` });
+        while ((await connected()) <= before + n) await new Promise((go) => setTimeout(go, 100));
+      }
     }
     return { work, idle, poll: (slots) => void poll(slots), add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
   },
