@@ -1,6 +1,7 @@
 """The jobs of `make chaos`: `chaos_load.py FOLDER SEED` calls them in both libraries until its input ends, and kills workers meanwhile.
 
-It then prints each violation: a call that was acknowledged and did not run, or two calls with one key that ran at once.
+It then prints each violation: a call that was acknowledged and did not run, or two calls with one key that ran at once. If the
+environment has LOW_DISKS=true, the cluster may delete finished calls to free space, and the jobs' own events must show that these ran.
 """
 
 import json
@@ -44,18 +45,22 @@ def run_load(language: str, folder: Path, rng: random.Random, stack: ExitStack) 
         with suppress(DriverError):
             calls.setdefault(client.enqueue(job, {"tag": tag}, **options), "" if job == "span" else tag)
 
-    wrongs, results, until = [], [], time.monotonic() + END_TIMEOUT
+    wrongs, results, deleted, until = [], [], [], time.monotonic() + END_TIMEOUT
     for call, tag in calls.items():
         try:
             results.append(client.result(call, max(0, until - time.monotonic())))
             wrongs += [f"run {call} has the result {results[-1]}, not {tag}"] if tag and results[-1] != tag else []
         except DriverError as error:
-            wrongs.append(f"run {call}: {error}")
+            if os.environ.get("LOW_DISKS") == "true" and "does not exist" in str(error):
+                deleted.append(tag)
+            else:
+                wrongs.append(f"run {call}: {error}")
     events = [line.split() for line in (folder / "events").read_text().splitlines()]
     wrongs += [f"{tag} has finished and never started" for tag in set(results) - {tag for _, tag in events}]
+    wrongs += [f"{tag} was deleted and never started" for tag in set(deleted) - {tag for _, tag in events} if tag]
     wrongs += [f"a worker has exited with {code}" for worker in workers.values() if (code := worker.popen.poll()) is not None]
     wrongs += [f"only {len(calls)} calls were acknowledged"] if len(calls) < 10 else []
-    print(f"{language}: {len(calls)} calls, {len(results)} results", file=sys.stderr)
+    print(f"{language}: {len(calls)} calls, {len(results)} results, {len(deleted)} deleted", file=sys.stderr)
     return wrongs + find_overlaps(events)
 
 

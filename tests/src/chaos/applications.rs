@@ -13,7 +13,7 @@ impl Applications {
     ///
     /// # Errors
     /// The cluster creates no token, or Python is not set up.
-    pub(super) async fn start(cluster: &Cluster, seed: u64) -> Result<Self> {
+    pub(super) async fn start(cluster: &Cluster, seed: u64, has_low_disks: bool) -> Result<Self> {
         let token = cluster.cli_ok(&["token", "create", "jobs", "--role", "app", "--program"]).await?;
         let child = Command::new(binaries::repository().join(".tools/python/bin/python"))
             .arg(binaries::repository().join("clients/conformance/chaos_load.py"))
@@ -21,6 +21,7 @@ impl Applications {
             .arg(seed.to_string())
             .env("SCHED_ENDPOINT", cluster.endpoints().join(","))
             .env("SCHED_TOKEN", token.trim())
+            .env("LOW_DISKS", has_low_disks.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

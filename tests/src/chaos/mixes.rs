@@ -88,7 +88,7 @@ pub const MIXES: [Mix; 10] = [
         name: "disk",
         about: "disks that are low, full, or fail to sync",
         intended: &[FaultKind::DiskFull, FaultKind::SyncError],
-        setting: SETTING_WITH_DISKS,
+        setting: Setting { fills_disks: true, ..SETTING_WITH_DISKS },
     },
     Mix {
         name: "power",

@@ -38,6 +38,8 @@ pub(super) struct Setting {
     pub(super) spares: usize,
     /// Whether each node has its own file system.
     pub(super) disks: bool,
+    /// Whether the faults leave disks low on space, so that the cluster deletes old finished calls.
+    pub(super) fills_disks: bool,
     /// Whether proxies connect the nodes.
     pub(super) proxies: bool,
     pub(super) rates: Rates,
@@ -47,8 +49,15 @@ pub(super) struct Setting {
 
 impl Setting {
     /// Three nodes with default settings.
-    pub(super) const DEFAULT: Self =
-        Self { nodes: 3, spares: 0, disks: false, proxies: false, rates: Rates::DEFAULT, arguments: &[] };
+    pub(super) const DEFAULT: Self = Self {
+        nodes: 3,
+        spares: 0,
+        disks: false,
+        fills_disks: false,
+        proxies: false,
+        rates: Rates::DEFAULT,
+        arguments: &[],
+    };
 }
 
 /// The death of a node's machine.
@@ -139,7 +148,7 @@ impl World {
         for site in spares {
             cluster.add_at(site, setting.arguments)?;
         }
-        let applications = Applications::start(&cluster, seed).await?;
+        let applications = Applications::start(&cluster, seed, setting.fills_disks).await?;
         let clock = Clock::start();
         let recorder = Arc::new(Recorder::bind(folder.join("told"), clock)?);
         let started_at_ms = clock.now_ms();
