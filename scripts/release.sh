@@ -51,8 +51,6 @@ train() {
 
 optimise() {
     compile "-Cprofile-use=$(compgen -G "$WORK/*.profdata")" -Clink-arg=-Wl,-z,keep-text-section-prefix
-    # A new file, because cargo's own is a hard link into its cache.
-    cp --remove-destination "$BUILT" target/release/schednode
 }
 
 [ "${PGO:-1}" != 0 ] || exec scripts/build.sh --release
@@ -61,6 +59,16 @@ optimise() {
 scripts/rocksdb.sh optimised
 scripts/setup.sh client
 cargo build --locked --release -p sched-worker -p sched-supervisor -p schedcli
-instrument
-train
-optimise
+# Each training gives another profile, so cargo cannot tell that the node is up to date. Its list of the node's sources can.
+checksum() {
+    local sources; read -ra sources <"$BUILT.d"
+    { rustc -vV; find "$BUILT" "${sources[@]:1}" Cargo.* .cargo scripts/release.sh -type f -exec sha256sum {} + | sort; } | sha256sum
+}
+if ! [ -f "$WORK/checksum" ] || [ "$(checksum)" != "$(<"$WORK/checksum")" ]; then
+    instrument
+    train
+    optimise
+    checksum >"$WORK/checksum"
+fi
+# A new file, because cargo's own is a hard link into its cache.
+cp --remove-destination "$BUILT" target/release/schednode
