@@ -68,7 +68,7 @@ fn job_in_a_steady_load_needs_one_entry_one_poll_and_four_messages_between_nodes
         for (name, count, per_job, per_second) in [
             ("entries", after[0] - before[0], 1.1, 4.0),
             // Each has a reply.
-            ("appends", after[1] - before[1], 2.5, 32.0),
+            ("appends", after[1] - before[1], 2.2, 16.0),
             ("quorum rounds", after[3] - before[3], 0.1, 4.0),
             ("polls", f64::from(polls.get()), 1.1, 4.0),
         ] {
