@@ -194,6 +194,9 @@ calls! {
     ChangeRuns      => Runner,    Namespace, Changes, Leader,  Short,  "retry, cancel or resolve runs";
     Enqueue         => Submitter, Namespace, Changes, Leader,  Short,  "call jobs";
     ChangeCalls     => Submitter, Namespace, Changes, Leader,  Short,  "retry, cancel or dismiss calls";
+    WriteStep       => Worker,    Namespace, Changes, Leader,  Short,  "work as a worker";
+    ListSteps       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
+    Answer          => Runner,    Namespace, Changes, Leader,  Short,  "answer runs";
 }
 
 impl Call {

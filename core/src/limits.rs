@@ -29,6 +29,19 @@ pub const ARGUMENT_PREVIEW_BYTES: usize = 256;
 pub const CALL_HEADER_BYTES_MAX: usize = 4096;
 /// Size that a call counts against its namespace's quota in addition to its arguments: roughly its record and index entries.
 pub const CALL_OVERHEAD_BYTES: u64 = 200;
+
+/// Maximum size of a step's value, or of an answer.
+pub const STEP_VALUE_BYTES_MAX: usize = 64 * 1024;
+/// Maximum number of steps of a run. Each attempt reads all of them.
+pub const STEPS_MAX: u32 = 10_000;
+/// Maximum size of all steps of a run, so that their list fits into one message.
+pub const STEPS_BYTES_MAX: u64 = 4_000_000;
+/// What each step and each subtask counts against that size, beside its texts. It covers the error of a subtask.
+pub const STEP_OVERHEAD_BYTES: u64 = 256;
+/// Length of the error message that a step keeps of a failed subtask.
+pub const SUBTASK_ERROR_BYTES_MAX: usize = 200;
+/// Maximum number of sleeps, waits and gathers that a run has open at once. The run's record lists them.
+pub const OPEN_STEPS_MAX: usize = 100;
 /// Number of calls that a lane of a job's backlog admits ahead of the workers. It is as many as the leader records reports in one round.
 pub const ADMITTED_CALLS_MAX: u64 = 256;
 /// Maximum number of causes by which a job's failed calls are told apart. Each cause sends an alert of its own.

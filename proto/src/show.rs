@@ -4,8 +4,10 @@
 //! UTC, and the front ends convert them to other time zones.
 
 mod action;
+mod step;
 
 pub use action::{format_action, shell_quote};
+pub use step::{answer_to_json, select_steps};
 
 use crate::convert::from_wire;
 use crate::v1::{self, TaskState};
@@ -82,6 +84,8 @@ states! {
     Pending "PENDING_" to_lowercase,
     RunOrigin "RUN_ORIGIN_" to_lowercase,
     AttemptEnd "ATTEMPT_END_" to_lowercase,
+    StepKind "STEP_KIND_" to_lowercase,
+    StepState "STEP_STATE_" to_lowercase,
     LedgerFact "LEDGER_FACT_" to_lowercase,
     CallChange "CALL_CHANGE_" to_lowercase,
     Severity "SEVERITY_" to_lowercase,
@@ -170,6 +174,14 @@ pub fn next_run_time(next: Option<v1::NextRun>) -> Option<Instant> {
     match next.and_then(|next| next.next) {
         Some(v1::next_run::Next::AtUnixMs(at)) => Some(at.into()),
         _ => None,
+    }
+}
+
+/// Formats a number with commas as thousands separators.
+pub fn format_number(number: u64) -> String {
+    match number {
+        0..1000 => number.to_string(),
+        _ => format!("{},{:03}", format_number(number / 1000), number % 1000),
     }
 }
 

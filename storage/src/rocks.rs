@@ -30,8 +30,8 @@ const TOMBSTONES_IN_WINDOW: usize = 512;
 const TOMBSTONE_WINDOW: usize = 1024;
 /// Large tables whose files are not compacted early, even if they contain many deletions. Their oldest keys expire while new keys arrive,
 /// so each new file spans the table's whole key range. Compacting such a file would rewrite the whole table.
-const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 5] =
-    [Table::Tasks, Table::Status, Table::Runs, Table::Ended, Table::Payloads];
+const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 6] =
+    [Table::Tasks, Table::Status, Table::Runs, Table::Ended, Table::Payloads, Table::Steps];
 
 /// The indexes of calls. They can have many millions of entries, which take a few bytes each on disk, and only scans read them.
 pub(crate) const CALL_INDEXES: [Table; 2] = [Table::Calls, Table::Backlog];

@@ -165,7 +165,7 @@ impl Client {
     /// Fails if the run does not exist or has not failed, or if no node responds.
     pub async fn retry(&self, run: RunId) -> Result<v1::RunReply, ClientError> {
         let run = Some(to_wire::run_id(run));
-        self.call(v1::RetryRequest { request: None, run }).await
+        self.call(v1::RetryRequest { request: None, run, from: None }).await
     }
 
     /// Cancels a run that has not ended.

@@ -346,7 +346,7 @@ impl Access {
 
 /// Whether `name` can appear unquoted in a suggested shell command. Other names would look like flags or need quoting, and quoting differs
 /// between shells.
-fn is_plain_word(name: &str) -> bool {
+pub(crate) fn is_plain_word(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c))
 }
 

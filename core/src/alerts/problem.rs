@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::ids::TaskId;
+use crate::run::Run;
 use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use crate::run::reason::{Cause, RunReason};
 use crate::tables::{Key, Table, View, decode_record, read_record};
@@ -51,12 +52,22 @@ pub enum ProblemKind {
     Slow,
     /// One-shot tasks in a queue have failed.
     Queue,
+    /// A run asks people for an answer.
+    Approval,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 7] =
-        [Self::Cluster, Self::Undelivered, Self::Failing, Self::Waiting, Self::Missed, Self::Slow, Self::Queue];
+    pub const ALL: [Self; 8] = [
+        Self::Cluster,
+        Self::Undelivered,
+        Self::Failing,
+        Self::Waiting,
+        Self::Missed,
+        Self::Slow,
+        Self::Queue,
+        Self::Approval,
+    ];
     /// The kinds of problems that the leader detects by monitoring. Users cannot dismiss such a problem. It closes only when its cause is
     /// gone.
     pub const OBSERVED: [Self; 3] = [Self::Cluster, Self::Waiting, Self::Slow];
@@ -107,6 +118,15 @@ impl ProblemId {
     /// Returns the id of the problem for a job's calls that have failed with the same [cause](crate::jobs::calls::FailureCause).
     pub fn for_cause(namespace: &str, task: TaskId, cause: u32) -> Self {
         Self::new(ProblemKind::Failing, namespace, format!("{task}-{cause:08x}"))
+    }
+
+    /// Returns the id of the problem by which a step of a run asks for an answer.
+    pub fn for_approval(run: &Run, step: &str) -> Self {
+        Self::new(
+            ProblemKind::Approval,
+            &run.namespace,
+            format!("{}-{:08x}", run.id, stable_hash(step.as_bytes()) as u32),
+        )
     }
 
     /// Returns the id of the problem that opens if notifications from `namespace` cannot be delivered to `to`.

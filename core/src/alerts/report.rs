@@ -87,6 +87,10 @@ pub enum Incident {
     CallsSettled(RunReason),
     /// A task that keeps cron's rule has begun to print. This is news, but no problem.
     Printed(RunSummary),
+    /// A step asks people for an answer. `key` is that of its call.
+    Asks { step: String, prompt: String, key: Option<String>, until: Timestamp },
+    /// The step asks no longer. `by` is the caller that has answered, or empty.
+    Answered { run: RunId, by: String, is_no: bool },
 }
 
 /// The details that a report stores about an ended or lost run.

@@ -72,9 +72,13 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
 /// task, because ending a run must update its downstream tasks even if the caller has no access to them.
 fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
     let (id, missing) = match (command, command.task()) {
-        (Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. }, _) => {
-            (run.task, Rejection::not_found(format!("run {run}")))
-        }
+        (
+            Command::Retry { run, .. }
+            | Command::Answer { run, .. }
+            | Command::Cancel { run }
+            | Command::Resolve { run, .. },
+            _,
+        ) => (run.task, Rejection::not_found(format!("run {run}"))),
         (_, Some(task)) => (ctx.resolve_task_ref(task)?, Rejection::unknown_task(task)),
         (_, None) => return Ok(()),
     };
@@ -90,7 +94,10 @@ fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
         // Check the queues of both the run and its task, because a run keeps its queue when the task moves to another queue.
-        Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. } => {
+        Command::Retry { run, .. }
+        | Command::Answer { run, .. }
+        | Command::Cancel { run }
+        | Command::Resolve { run, .. } => {
             ctx.run(*run).and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?))
         }
         Command::DismissProblem(id) => {

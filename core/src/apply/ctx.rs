@@ -11,6 +11,7 @@ use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
 use crate::jobs::CallStage;
 use crate::limits;
 use crate::run::Run;
+use crate::run::steps::{Subtask, SubtaskLink};
 use crate::tables::codec::{Kind, encode};
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::tables::{Key, LastRead, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
@@ -71,6 +72,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) call_changes: Vec<CallChange>,
     /// Runs of jobs that have just failed, for [`crate::jobs::FAILURE_JOB`].
     pub(crate) failed_job_runs: Vec<Run>,
+    /// New outcomes of subtasks that their steps do not show yet.
+    pub(crate) subtask_changes: Vec<(SubtaskLink, Subtask)>,
     last_status: LastRead<TaskStatus>,
     pub(crate) last_session: LastRead<Session>,
 }
@@ -94,6 +97,7 @@ pub(crate) struct Savepoint {
     queue_changes: usize,
     call_changes: usize,
     failed_job_runs: usize,
+    subtask_changes: usize,
 }
 
 impl<'a> ApplyContext<'a> {
@@ -127,6 +131,7 @@ impl<'a> ApplyContext<'a> {
             queue_changes: Vec::new(),
             call_changes: Vec::new(),
             failed_job_runs: Vec::new(),
+            subtask_changes: Vec::new(),
             last_status: LastRead::default(),
             last_session: LastRead::default(),
         };
@@ -175,6 +180,7 @@ impl<'a> ApplyContext<'a> {
             queue_changes: self.queue_changes.len(),
             call_changes: self.call_changes.len(),
             failed_job_runs: self.failed_job_runs.len(),
+            subtask_changes: self.subtask_changes.len(),
         }
     }
 
@@ -186,6 +192,7 @@ impl<'a> ApplyContext<'a> {
         self.queue_changes.truncate(mark.queue_changes);
         self.call_changes.truncate(mark.call_changes);
         self.failed_job_runs.truncate(mark.failed_job_runs);
+        self.subtask_changes.truncate(mark.subtask_changes);
         self.effects.clear();
     }
 

@@ -83,6 +83,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
     // Give backfill runs the lowest priority. They have the oldest due times, so they would otherwise delay all regular runs until the
     // backfill ends.
     let priority = if run.origin.yields() { YIELDING_PRIORITY } else { policy.priority };
+    let timer = due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id)));
     let list = match run.state {
         RunState::Pending(Ready) => {
             Some(Key::Ready(ReadyPosition { class: run.worker_requirements_key(), priority, due: at, run: run.id }))
@@ -98,14 +99,14 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
         state if state.is_terminal() && run.child.is_some() => {
-            return Default::default();
+            return [timer, None, None, None, None];
         }
         RunState::Finished | RunState::Failed | RunState::Terminated => {
             let outcome = run_outcome(run.state);
             return [
                 run.ended_at.map(|ended| Key::Ended(outcome, at, run.id, ended)),
                 call.or(Some(Key::EndedOfTask(run.id.task, outcome, number))),
-                None,
+                timer,
                 None,
                 None,
             ];
@@ -123,7 +124,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
             .map(|worker| Key::WorkerChild(worker, run.id))
             .or(is_selective.then_some(Key::Selective(run.id))),
         list,
-        due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id))),
+        timer,
     ]
 }
 
@@ -352,6 +353,8 @@ impl ApplyContext<'_> {
         self.move_queue_count(old.and_then(Run::queue_counter), new.and_then(Run::queue_counter));
         self.update_child_counts(old, new)?;
         self.note_failure_of_job(old, new);
+        self.note_change_of_subtask(old, new);
+        self.track_steps(old, new)?;
         self.track_call(old, new)?;
         self.update_group(old, new)
     }

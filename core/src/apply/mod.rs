@@ -16,6 +16,7 @@ mod index;
 mod jobs;
 mod requests;
 mod runs;
+mod steps;
 mod switch;
 pub(crate) mod tasks;
 mod upgrade;
@@ -24,6 +25,7 @@ pub(crate) mod workers;
 use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
+use crate::run::steps::StepAction;
 use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
 use alerts::{notice, problems};
@@ -79,7 +81,13 @@ pub fn apply_entry<V: View>(
 
 /// Whether the counters of jobs must be up to date before this command. The commands that come in large numbers do not read them.
 fn needs_settled_calls(command: &Command) -> bool {
-    !matches!(command, Command::Enqueue { .. } | Command::Complete { .. } | Command::Nack { .. })
+    !matches!(
+        command,
+        Command::Enqueue { .. }
+            | Command::Complete { .. }
+            | Command::Nack { .. }
+            | Command::Step { action: StepAction::Finish { .. }, .. }
+    )
 }
 
 impl MemTables {
@@ -128,7 +136,12 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             move_task::move_task(ctx, task, *generation, schedule, *next, due.as_ref())
         }
         Command::Trigger { task, params } => trigger::trigger(ctx, item, task, params),
-        Command::Retry { run } => retry::retry(ctx, *run),
+        Command::Retry { run, from } => {
+            from.as_ref().map_or(Ok(()), |first| steps::forget_from(ctx, *run, first))?;
+            retry::retry(ctx, *run)
+        }
+        Command::Step { run, token, name, action } => steps::write(ctx, *run, *token, name, action),
+        Command::Answer { run, name, value } => steps::answer(ctx, *run, name, value),
         Command::Cancel { run } => cancel::cancel(ctx, *run),
         Command::CancelAll { task, only_backfills } => cancel::cancel_all(ctx, task, *only_backfills),
         Command::Pause { task, until, note } => pause::pause(ctx, task, *until, note),
@@ -239,7 +252,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::DismissProblem(id) => problems::dismiss(ctx, id),
         Command::SettleQueue { namespace, queue, retry, until } => queue::settle(ctx, namespace, queue, *retry, *until),
         Command::Enqueue { namespace, calls, new_jobs, default_quota } => {
-            enqueue::enqueue(ctx, namespace, calls, new_jobs, *default_quota)
+            enqueue::enqueue(ctx, namespace, calls, new_jobs, *default_quota).map(Reply::Runs)
         }
         Command::Publish { task, add, remove, policy, retires } => {
             jobs::publish(ctx, task, *add, remove, policy.as_ref(), *retires)

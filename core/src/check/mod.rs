@@ -27,6 +27,7 @@ use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready,
 use crate::run::children::Children;
 use crate::run::queue::QueueCounts;
 use crate::run::rate::StartLog;
+use crate::run::steps::{Step, Subtask, SubtaskOutcome};
 use crate::run::{Run, RunState};
 use crate::tables::codec::Kind;
 use crate::tables::{
@@ -60,6 +61,8 @@ struct State {
     causes: BTreeMap<(TaskId, u32), FailureCause>,
     backlog_bytes: BTreeMap<Vec<u8>, u64>,
     call_keys: BTreeMap<Vec<u8>, Vec<u64>>,
+    steps: BTreeMap<Vec<u8>, Step>,
+    subtasks: BTreeMap<Vec<u8>, Subtask>,
     /// The keys of each table.
     indexes: [BTreeSet<Vec<u8>>; Table::ALL.len()],
 }
@@ -133,7 +136,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 32] = [
+const INVARIANTS: [Invariant; 33] = [
     indexes_match_records,
     counters_match_records,
     tasks_list_their_unfinished_runs,
@@ -166,6 +169,7 @@ const INVARIANTS: [Invariant; 32] = [
     jobs_count_their_calls,
     jobs_leave_no_work_undone,
     keys_list_their_calls,
+    steps_match_their_runs,
 ];
 
 /// Checks that each task and run has exactly the index entries that follow from its record, and that each label is indexed. Large
@@ -220,6 +224,36 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
             }
         }
     }
+}
+
+/// Checks that each step belongs to a run that counts it, that a gather counts its subtasks, and that no run waits for something that is
+/// over.
+fn steps_match_their_runs(state: &State, findings: &mut Vec<String>) {
+    let mut records = 0;
+    for (id, run, summary) in state.runs.iter().filter_map(|(id, run)| Some((*id, run, run.steps.as_ref()?))) {
+        let (mut count, mut bytes, mut open) = (0, 0, BTreeMap::new());
+        for step in state.keys(keys::Step::with(id)).map(|key| &state.steps[key]) {
+            let mut expected = Step { total: 0, ended: 0, failed: 0, result_bytes: 0, ..step.clone() };
+            for Subtask { run, outcome } in
+                state.keys(keys::Subtask::with(id).with(&step.name)).map(|key| &state.subtasks[key])
+            {
+                expected.total += 1;
+                let actual = (*outcome == SubtaskOutcome::Open).then(|| SubtaskOutcome::of(state.runs.get(run)));
+                expected.count(actual.as_ref().unwrap_or(outcome), 1);
+            }
+            expected.close_if_over(crate::Timestamp::MIN);
+            findings.extend(
+                (expected != *step).then(|| format!("step {:?} of run {id} miscounts its subtasks", step.name)),
+            );
+            open.extend(step.suspends().then(|| (step.name.clone(), step.until)));
+            (count, bytes, records) = (count + 1, bytes + step.bytes(), records + 1 + step.total as usize);
+        }
+        let oversleeps = run.is_suspended() && run.awaited_step().is_none_or(|(_, name)| !open.contains_key(name));
+        if oversleeps || (summary.count, summary.bytes, &summary.open) != (count, bytes, &open) {
+            findings.push(format!("run {id} does not match its steps"));
+        }
+    }
+    findings.extend((records != state.index(Table::Steps).len()).then(|| "some steps belong to no run".to_owned()));
 }
 
 /// Checks that each stored counter equals the actual number of records.
@@ -879,6 +913,8 @@ impl State {
             Some(Kind::FailureCause) => write.apply(&mut self.causes, keys::FailureCause::parts(key)?)?,
             Some(Kind::BacklogBytes) => write.apply(&mut self.backlog_bytes, key.to_vec())?,
             Some(Kind::CallKey) => write.apply(&mut self.call_keys, key.to_vec())?,
+            Some(Kind::Step) => write.apply(&mut self.steps, key.to_vec())?,
+            Some(Kind::Subtask) => write.apply(&mut self.subtasks, key.to_vec())?,
             Some(Kind::Meta) => self.meta = write.decode()?.unwrap_or_default(),
             // No invariant reads these records. They are decoded only to find damage.
             Some(Kind::SourceStatus) => _ = write.decode::<SourceStatus>()?,

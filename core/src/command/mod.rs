@@ -24,6 +24,7 @@ use crate::error::Rejection;
 use crate::history::ledger::MissedRange;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::jobs::{CallFilter, NewCall, Release, ReleaseId, Sweep, SweepAction};
+use crate::run::steps::{Step, StepAction};
 use crate::run::{LostRunOutcome, RunResult};
 use crate::schedule::Schedule;
 use crate::tables::codec::EncodedItem;
@@ -120,6 +121,8 @@ pub enum Command {
     Retry {
         /// Run to retry.
         run: RunId,
+        /// Forgets this step and all later steps first.
+        from: Option<String>,
     },
     /// Cancels a run that has not ended.
     Cancel {
@@ -545,6 +548,26 @@ pub enum Command {
         /// Number of calls. One command deletes only a limited number.
         count: u32,
     },
+    /// Stores or opens a step for the running attempt of a run.
+    Step {
+        /// Run.
+        run: RunId,
+        /// Attempt.
+        token: AttemptToken,
+        /// Name of the step.
+        name: String,
+        /// What the attempt asks for.
+        action: StepAction,
+    },
+    /// Answers a wait, which the run may not have reached yet.
+    Answer {
+        /// Run.
+        run: RunId,
+        /// Name of the step.
+        name: String,
+        /// The answer, as JSON.
+        value: String,
+    },
 }
 
 impl Command {
@@ -586,6 +609,8 @@ impl Command {
             Command::Enqueue { .. } => Call::Enqueue,
             Command::Publish { .. } => Call::ApplyApp,
             Command::ChangeCalls { .. } => Call::ChangeCalls,
+            Command::Step { .. } => Call::WriteStep,
+            Command::Answer { .. } => Call::Answer,
             Command::Access(change) => change.call(),
             Command::Drain { .. }
             | Command::Fire { .. }
@@ -723,6 +748,13 @@ pub enum Reply {
     },
     /// Result of `ChangeCalls`: the sweep after its first step.
     Sweep(Box<Sweep>),
+    /// Result of `Step`.
+    Step {
+        /// The step as it is stored, or `None` if it may not start because the attempt must suspend.
+        step: Option<Box<Step>>,
+        /// Whether the attempt has met an open sleep, wait or gather.
+        must_suspend: bool,
+    },
 }
 
 /// A reply stored under a request key.

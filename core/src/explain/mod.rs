@@ -19,6 +19,7 @@ use crate::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needin
 use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use crate::run::rate::StartLog;
 use crate::run::reason::RunReason;
+use crate::run::steps::{Step, StepKind, StepState};
 use crate::run::{AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
 use crate::tables::{
@@ -384,13 +385,14 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         let name = task.spec.name.as_deref().unwrap_or_default();
         let used = run.tries.saturating_sub(run.tries_before.unwrap_or(0));
         lines.push(format!("It calls job {name:?}, and has used {used} of {} tries.", run.tries_max(status)));
-        if run.state == RunState::Failed && run.failure_cause().is_none() {
+        if run.state == RunState::Failed && run.failure_cause().is_none() && run.subtask.is_none() {
             lines.push("It was dismissed, and no longer counts as a failure of its job.".to_owned());
         }
         if status.pause.is_some() && run.state.is_pending() {
             lines.push("Its job is paused.".to_owned());
         }
     }
+    explain_steps(view, &run, &mut lines)?;
     let reason = in_parentheses(&run.reason.to_string());
     match run.state {
         RunState::Pending(Ready) if run.is_parent() => {
@@ -409,6 +411,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             lines.push(format!("It waits for a worker{}{reason}.", explain_ready_run(view, &run)?))
         }
         RunState::Pending(Blocked) => lines.push(explain_blocked_run(view, &run)?),
+        _ if run.is_suspended() => lines.push("It is suspended, and holds no slot.".to_owned()),
         RunState::Pending(Delayed { until }) => {
             lines.push(format!("It waits until {until}{reason}."));
             explain_failure(&run, &mut lines);
@@ -523,6 +526,39 @@ fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
         lines.push(format!("Reason: {}.", run.reason));
     }
     explain_failure(run, lines);
+}
+
+/// Names the steps that hold a run up, or have failed it.
+fn explain_steps(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
+    const EXPLAINED_STEPS_MAX: usize = 5;
+    lines.extend(
+        run.subtask.iter().map(|link| format!("It is a subtask of step {:?} of run {}.", link.step, link.parent)),
+    );
+    let steps = Step::read_all(view, run)?;
+    let others = Vec::from_iter(steps.iter().filter(|step| step.state != StepState::Finished));
+    if !steps.is_empty() {
+        lines.push(format!(
+            "{} of its {} steps so far have finished, and do not run again.",
+            steps.len() - others.len(),
+            steps.len()
+        ));
+    }
+    for step @ Step { name, total, ended, failed, .. } in &others[others.len().saturating_sub(EXPLAINED_STEPS_MAX)..] {
+        let what = match (step.kind, step.state, step.until.unwrap_or_default()) {
+            (StepKind::Gather, ..) => format!("has {total} subtasks: {ended} ended, {failed} failed"),
+            (_, StepState::Open, _) if run.state.is_terminal() => "was open when the run ended".to_owned(),
+            (_, StepState::Answered, _) => format!("was answered by {}, but the run has not asked for it", step.by),
+            (StepKind::Sleep, _, until) => format!("sleeps until {until}"),
+            (StepKind::Wait, StepState::Open, until) => {
+                format!("waits for an answer until {until}{}", in_parentheses(&step.prompt))
+            }
+            (StepKind::Wait, _, until) => format!("got no answer by {until}"),
+            (StepKind::Run, StepState::Open, _) => format!("began at {}", step.started_at),
+            (StepKind::Run, ..) => format!("has failed{}", in_parentheses(&step.error)),
+        };
+        lines.push(format!("Step {name:?} {what}."));
+    }
+    Ok(())
 }
 
 /// Adds the exit code and the end of the output, if the last attempt failed.

@@ -3,6 +3,7 @@
 //! Nothing from this module is stored, so a release may reword all of it. Instants are written in RFC 3339 and UTC. The node does not know
 //! its reader's time zone, so front ends convert them with [`rewrite_instants`](crate::time::rewrite_instants).
 
+use crate::access::is_plain_word;
 use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::history::ledger::{MissedRange, SpoolFailure};
 use crate::jobs::calls::FailureCause;
@@ -70,6 +71,10 @@ impl Display for RunReason {
             WorkerAbsent(absence) => absence.fmt(f),
             Terminated(message) => message.fmt(f),
             Printed => write!(f, "it has printed output"),
+            StepIgnored(name) => write!(
+                f,
+                "it went on without waiting for step {name:?}: do not catch the suspension; in a script, use `set -e`"
+            ),
             Overlap(run) => {
                 write!(f, "skipped: run {run} has not ended on this worker, and the overlap policy is skip")
             }
@@ -99,6 +104,8 @@ impl Display for RequeueReason {
             Snoozed { delay_ms, message } => write!(f, "snoozed for {}: {message}", format_duration(*delay_ms)),
             Refused(message) => write!(f, "refused by its worker: {message}"),
             Unfit(message) => write!(f, "waits for a worker of another version: {message}"),
+            Suspended(name) => write!(f, "waits for step {name:?}"),
+            Woken(_) => write!(f, "continues after a step"),
             Interrupted(cause) => cause.fmt(f),
             AttemptLost(losses, cause) => write!(f, "worker lost ({losses} of {WORKER_LOSSES_MAX}): {cause}"),
             PrefetchLost(cause) => write!(f, "worker lost after it prefetched the run: {cause}"),
@@ -128,6 +135,7 @@ impl Display for StopReason {
             ReplacedManually => write!(f, "replaced by a manual run"),
             Deadline(ms) => write!(f, "not finished within {} of its scheduled time", format_duration(ms)),
             NeverReported => write!(f, "lost, and no result was reported"),
+            ParentEnded => write!(f, "the run that started this subtask has ended"),
             SiblingsFailed(count) => write!(f, "cancelled after failures on {}", count_workers(count)),
         }
     }
@@ -309,6 +317,18 @@ impl Display for Incident {
                 write!(f, "had failures, which {by} has {}.", if *is_retried { "retried" } else { "dismissed" })
             }
             TaskRemoved => write!(f, "was removed."),
+            Asks { prompt, key, until, .. } => {
+                write!(
+                    f,
+                    "asks {:?}{}, and waits until {until}.",
+                    shortened_to(prompt, REASON_CHARS_MAX),
+                    prefixed(" for ", key.as_ref())
+                )
+            }
+            Answered { run, by, .. } if by.is_empty() => write!(f, "asks no longer: run {run} got no answer."),
+            Answered { run, by, is_no } => {
+                write!(f, "asks no longer: {by} has {} run {run}.", if *is_no { "rejected" } else { "answered" })
+            }
             ChannelSet => write!(f, "was set again."),
             ChannelDeleted => write!(f, "was deleted."),
         }
@@ -361,6 +381,13 @@ impl Report {
             }
             (Incident::CallsFailed { cause, .. }, Some(id)) => {
                 format!("mend the cause, and retry these calls: `schedcli retry {} --cause {cause:08x}`", id.task)
+            }
+            (Incident::Asks { step, .. }, Some(id)) => {
+                // The name comes from a worker, and people copy this command into a shell.
+                format!(
+                    "answer, for example with `schedcli answer {id} {} yes`",
+                    if is_plain_word(step) { step } else { "STEP" }
+                )
             }
             _ => String::new(),
         }

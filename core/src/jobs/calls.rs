@@ -93,8 +93,10 @@ impl NewCall {
             ("tries", format!("expected 1 to {TRIES_MAX}"))
         } else if options.expires.is_some() && options.expires <= self.due {
             ("expires", "is not after the time at which the call is due".to_owned())
-        } else if options.replaces && options.key.is_none() {
+        } else if (options.replaces || self.joins) && options.key.is_none() {
             ("if_exists", "needs a key".to_owned())
+        } else if options.replaces && self.joins {
+            ("if_exists", "expected either replace or join".to_owned())
         } else if self.wait_ms_max.is_some() && !options.replaces {
             ("max_wait", "needs a key, and if_exists must be replace".to_owned())
         } else {
@@ -179,7 +181,10 @@ impl Run {
     pub(crate) fn backlog_bytes(&self) -> u64 {
         match self.call.as_ref().zip(self.call_stage()) {
             Some((call, stage)) if !CallStage::HISTORY.contains(&stage) => {
-                CALL_OVERHEAD_BYTES + call.argument_bytes + call.options.header_bytes() as u64
+                CALL_OVERHEAD_BYTES
+                    + call.argument_bytes
+                    + call.options.header_bytes() as u64
+                    + self.steps.as_ref().map_or(0, |steps| steps.bytes)
             }
             _ => 0,
         }

@@ -163,6 +163,8 @@ pub struct NewCall {
     pub due: Option<Timestamp>,
     /// If the call replaces a waiting call, it is due at most this long after the waiting call was created.
     pub wait_ms_max: Option<u64>,
+    /// Whether a call with the same key stands for this call even if it has started.
+    pub joins: bool,
     /// Options.
     pub options: CallOptions,
 }

@@ -10,6 +10,7 @@ pub mod queue;
 pub mod rate;
 pub mod reason;
 mod state;
+pub mod steps;
 
 pub use state::{LostRunOutcome, RunOutcome, RunState, WaitReason};
 
@@ -20,6 +21,7 @@ use crate::limits;
 use crate::run::children::{Child, Children};
 use crate::run::rate::Rate;
 use crate::run::reason::{RunReason, StopReason};
+use crate::run::steps::{RunSteps, SubtaskLink};
 use crate::task::trace::TraceContext;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
@@ -137,6 +139,8 @@ pub enum AttemptEnd {
     WorkerStopped,
     /// An operator set the outcome.
     Resolved,
+    /// The attempt gave up its slot to wait for a step.
+    Suspended,
 }
 
 /// An executor's report at the end of an attempt.
@@ -377,6 +381,10 @@ pub struct Run {
     pub releases: Option<Vec<ReleaseId>>,
     /// Arguments and options, if the run is a call.
     pub call: Option<Box<CallDetails>>,
+    /// Summary of the run's steps, if it has any.
+    pub steps: Option<Box<RunSteps>>,
+    /// Set if the run is a subtask.
+    pub subtask: Option<Box<SubtaskLink>>,
 }
 
 impl Run {
@@ -422,6 +430,8 @@ impl Run {
             rate_timer: None,
             releases: status.releases(),
             call: None,
+            steps: None,
+            subtask: None,
         }
     }
 
@@ -434,6 +444,12 @@ impl Run {
     pub(crate) fn has_started(&self) -> bool {
         let is_refused = |attempt: &&Attempt| attempt.ended == Some(AttemptEnd::Refused);
         self.attempts_count as usize > self.attempts.iter().filter(is_refused).count() || self.children.is_some()
+    }
+
+    /// Whether the run gets another try if its newest attempt fails.
+    pub(crate) fn has_try_left(&self, status: &TaskStatus) -> bool {
+        self.tries.saturating_sub(self.tries_before.unwrap_or(0)) < self.tries_max(status)
+            && self.attempts.last().is_none_or(|last| !last.at_most_once)
     }
 
     /// Decrements `losses` if the attempt `token` has expired and was counted as a loss. This is called when the attempt's worker turns out
@@ -528,8 +544,8 @@ impl Run {
         let is_plain = self.policy.group.is_none() && self.child.is_none();
         let expires = task.bounds.expires.or(self.call_expiry());
         let was_harmless = |attempt: &Attempt| {
-            use AttemptEnd::{Cancelled, Failure, Refused, Snoozed};
-            matches!(attempt.ended, Some(Failure | Refused | Snoozed | Cancelled))
+            use AttemptEnd::{Cancelled, Failure, Refused, Snoozed, Suspended};
+            matches!(attempt.ended, Some(Failure | Refused | Snoozed | Suspended | Cancelled))
         };
         self.losses == 0 && self.attempts.iter().all(was_harmless) && is_plain && !is_at_most_once && expires.is_none()
     }

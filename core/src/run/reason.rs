@@ -74,6 +74,8 @@ pub enum RunReason {
     Terminated(String),
     /// The run has succeeded, with output that cron would have mailed.
     Printed,
+    /// The attempt has reported a success, although it was told to wait for this step.
+    StepIgnored(String),
 }
 
 /// Why a run gets another attempt.
@@ -96,6 +98,10 @@ pub enum RequeueReason {
     AwaitsReattach(Cause),
     /// The call's arguments do not fit the release of its last worker, which sent this message. Another release may accept them.
     Unfit(String),
+    /// The run waits for this step.
+    Suspended(String),
+    /// The run has waited for a step, and can continue since this time.
+    Woken(Timestamp),
 }
 
 /// The reason why an attempt ended without success.
@@ -129,6 +135,8 @@ pub enum StopReason {
     NeverReported,
     /// Too many other child runs of the same parent have failed. The value is the number of failures.
     SiblingsFailed(u32),
+    /// The run is a subtask, and the run that has started it has ended.
+    ParentEnded,
 }
 
 impl StopReason {

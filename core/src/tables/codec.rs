@@ -127,6 +127,10 @@ pub enum Kind {
     BacklogBytes = 63,
     /// The arguments or the result of a call.
     Payload = 64,
+    /// A step of a run.
+    Step = 65,
+    /// The outcome of a subtask.
+    Subtask = 66,
 }
 
 /// Decoding error.
@@ -173,7 +177,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 8;
+pub const VERSION: u8 = 9;
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still read their journals after the nodes'
 /// format changes.
 const JOURNAL_VERSION: u8 = 3;

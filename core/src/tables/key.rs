@@ -309,6 +309,11 @@ define_keys! {
     Arguments(run: RunId) in Payloads = 1 => Payload;
     /// The result of a call, if it is too large for the run's record.
     LargeResult(run: RunId) in Payloads = 2 => Payload;
+
+    /// A step, by run and name.
+    Step(run: RunId, name: &'a str) in Steps = 1 => Step;
+    /// A subtask of a step.
+    Subtask(run: RunId, step: &'a str, index: u32) in Steps = 2 => Subtask;
 }
 
 /// Returns the bytes of a single part.

@@ -93,6 +93,8 @@ pub enum Table {
     Backlog,
     /// Large arguments and results of calls.
     Payloads,
+    /// Steps of runs, and the outcomes of their subtasks.
+    Steps,
 }
 
 impl Table {
@@ -236,7 +238,7 @@ pub struct SchedulerMetadata {
     /// Number of the next notification.
     pub notice_tail: u64,
     /// Open problems of each kind.
-    pub problems: [u64; 7],
+    pub problems: [u64; 8],
     /// Feature level that the cluster uses, see [`crate::tables::level`]. 0 before the first leader has set it.
     pub level: u32,
     /// A higher feature level that the cluster does not use yet, and the time since which all members have supported that level.

@@ -31,8 +31,8 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
         Ok(Some(WorkerAbsence {
             worker: worker.to_owned(),
             kind,
-            // Skip the child run only if it has no failed or lost attempt, because skipping would hide that attempt.
-            skips_child: is_intended && run.tries + run.losses == run.tries_before.unwrap_or(0),
+            // Skip the child run only if it has no steps and no failed or lost attempt, because skipping would hide them.
+            skips_child: is_intended && run.steps.is_none() && run.tries + run.losses == run.tries_before.unwrap_or(0),
         }))
     };
     let absent_since = |since: Timestamp| absence(AbsenceKind::Disconnected(since));

@@ -40,7 +40,14 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         Call::Trigger => Command::Trigger { task, params: Vec::new() },
         Call::Backfill => Command::Backfill { task, generation: 1, times: Vec::new(), at_once: false, repeat: false },
         Call::DeleteHistory => Command::DeleteHistory { task, runs: Vec::new(), lines_before: None },
-        Call::Retry => Command::Retry { run },
+        Call::Retry => Command::Retry { run, from: None },
+        Call::Answer => Command::Answer { run, name, value: "1".into() },
+        Call::WriteStep => Command::Step {
+            run,
+            token: sched_core::AttemptToken { index: 0, position: 0 },
+            name,
+            action: sched_core::run::steps::StepAction::Start,
+        },
         Call::Cancel => Command::Cancel { run },
         Call::CancelAll => Command::CancelAll { task, only_backfills: false },
         Call::Enqueue => {
@@ -125,6 +132,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         Call::GetTask
         | Call::ListTasks
         | Call::GetRun
+        | Call::ListSteps
         | Call::ListRuns
         | Call::Explain
         | Call::Wait

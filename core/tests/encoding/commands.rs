@@ -47,7 +47,7 @@ pub(super) fn commands() -> Vec<Command> {
             due: None,
         },
         Command::Trigger { task: task.clone(), params: vec![("K".into(), "v".into())] },
-        Command::Retry { run: RUN },
+        Command::Retry { run: RUN, from: Some("s".into()) },
         Command::Cancel { run: RUN },
         Command::Pause { task: task.clone(), until: Some(t(7)), note: "n".into() },
         Command::Backfill {
@@ -167,6 +167,7 @@ pub(super) fn commands() -> Vec<Command> {
     .chain(changes().into_iter().map(|change| Command::Access(Box::new(change))))
     .chain([Command::CancelAll { task: TaskRef::Id(TaskId(1)), only_backfills: true }])
     .chain(jobs::commands())
+    .chain(jobs::step_commands())
     .collect()
 }
 

@@ -8,6 +8,9 @@ use sched_core::jobs::{
     CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Lane, NewCall, Refresh, Release, ReleaseId,
     Sweep, SweepAction,
 };
+use sched_core::run::steps::{
+    Gather, NewSubtask, RunSteps, Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome,
+};
 use sched_core::tables::codec::Kind;
 
 pub(super) const RELEASE: ReleaseId = ReleaseId(77);
@@ -59,7 +62,14 @@ pub(super) fn call() -> CallDetails {
 
 pub(super) fn commands() -> [Command; 5] {
     let (CallDetails { options, arguments, .. }, task) = (call(), TaskRef::Id(RUN.task));
-    let calls = vec![NewCall { job: "shop.send".into(), arguments, due: Some(t(1)), wait_ms_max: Some(2), options }];
+    let calls = vec![NewCall {
+        job: "shop.send".into(),
+        arguments,
+        due: Some(t(1)),
+        wait_ms_max: Some(2),
+        joins: true,
+        options,
+    }];
     [
         Command::Enqueue { namespace: "n".into(), calls, new_jobs: vec![(spec(), policy())], default_quota: 9 },
         Command::ChangeCalls { task: task.clone(), action: SweepAction::Retry, filter: filter() },
@@ -73,6 +83,50 @@ pub(super) fn commands() -> [Command; 5] {
         Command::Sweep { task: RUN.task },
         Command::DeleteCalls { task: RUN.task, count: 3 },
     ]
+}
+
+pub(super) fn steps() -> RunSteps {
+    let (open, unhandled) = ([("a".into(), Some(t(4)))].into(), [("c".into(), t(5))].into());
+    RunSteps { count: 1, last_number: 2, bytes: 3, open, awaited: ["b".into()].into(), unhandled }
+}
+
+pub(super) fn step_commands() -> impl Iterator<Item = Command> {
+    let subtasks = vec![NewSubtask { call: NewCall::default(), params: Some(vec![("p".into(), "v".into())]) }];
+    let actions = [
+        StepAction::Start,
+        StepAction::Finish { value: "1".into(), ran_ms: 2 },
+        StepAction::Fail { error: "e".into(), ran_ms: 3, retry: Some(true) },
+        StepAction::Sleep(4),
+        StepAction::Wait { timeout_ms: 5, prompt: "p".into(), is_boolean: true },
+        StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: 6 }),
+    ];
+    let steps =
+        actions.map(|action| Command::Step { run: RUN, token: run().attempts[0].token, name: "s".into(), action });
+    steps.into_iter().chain([Command::Answer { run: RUN, name: "s".into(), value: "1".into() }])
+}
+
+#[test]
+fn encodings_of_steps_match_the_golden_files() {
+    let step = Step {
+        name: "n".into(),
+        number: 1,
+        kind: StepKind::Gather,
+        state: StepState::TimedOut,
+        value: "2".into(),
+        error: "e".into(),
+        by: "b".into(),
+        prompt: "p".into(),
+        is_boolean: true,
+        started_at: t(3),
+        ended_at: Some(t(4)),
+        until: Some(t(5)),
+        total: 8,
+        ended: 7,
+        failed: 6,
+        result_bytes: 9,
+    };
+    assert_golden(Kind::Step, &step);
+    assert_golden(Kind::Subtask, &Subtask { run: RUN, outcome: SubtaskOutcome::Failed("e".into()) });
 }
 
 #[test]

@@ -257,6 +257,8 @@ fn run() -> Run {
         needs: vec![Need { task: TaskId(3), at: Some(t(900)), met_by: Some(4) }],
         releases: Some(vec![jobs::RELEASE]),
         call: Some(Box::new(jobs::call())),
+        steps: Some(Box::new(jobs::steps())),
+        subtask: Some(Box::new(sched_core::run::steps::SubtaskLink { parent: RUN, step: "s".into(), index: 2 })),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! No acknowledged call is lost or gets other arguments. No call starts while its job is paused, with outdated options, on a worker of
 //! another release, after a cancel that covers it, or beside another call with its key. Everything ends once workers serve it, and
-//! retention finally leaves nothing behind.
+//! retention finally leaves nothing behind. Attempts write random steps, and a closed step stays as it is unless its run is retried.
 
 use super::rng::Rng;
 use super::{default_resolved_policy, seeds};
@@ -16,10 +16,11 @@ use sched_core::jobs::{
 };
 use sched_core::limits::{ADMITTED_CALLS_MAX, INLINE_ARGUMENT_BYTES_MAX, ITEMS_PER_COMMAND_MAX, RESULT_BYTES_MAX};
 use sched_core::run::reason::{RunReason, StopReason};
+use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, StepKind, StepState};
 use sched_core::run::{LostRunOutcome, Run, RunResult, RunState, Verdict, WaitReason};
 use sched_core::schedule::Schedule;
 use sched_core::tables::codec::{Kind, decode};
-use sched_core::tables::{Change, Key, MemTables, StagedView, Table, decode_run, read_record};
+use sched_core::tables::{Change, Key, MemTables, StagedView, Table, decode_run, keys, read_record};
 use sched_core::task::{EncodedAction, NextRun, PolicySpec, TaskSpec, TaskState, TaskStatus};
 use sched_core::{AttemptToken, Command, CommandWithOrigin, Entry, Reply, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The versions of the application. Each has one worker, which is named after it.
 const VERSIONS: [&str; 2] = ["v1", "v2"];
 const QUEUES: [&str; 2] = ["q1", "q2"];
+const STEP_NAMES: [&str; 6] = ["run", "fail", "sleep", "wait", "gather", "gather more"];
 const STEPS: u64 = 300;
 
 struct World {
@@ -103,6 +105,7 @@ impl World {
             ],
             due: rng.one_in(4).then(|| now.plus_millis(rng.below(1000) as i64)),
             wait_ms_max: (replaces && rng.one_in(2)).then_some(500),
+            joins: key.is_some() && !replaces && rng.one_in(2),
             options: CallOptions {
                 priority: rng.one_in(6).then_some(7),
                 queue: rng.one_in(6).then(|| QUEUES[1].into()),
@@ -179,7 +182,8 @@ impl World {
             expires || run.rate_timer.is_some() || matches!(run.state, RunState::Pending(WaitReason::Delayed { .. }))
         };
         let pending = self.runs.values().filter(|run| run.state.is_pending());
-        Command::Due { runs: pending.filter(has_timer).map(|run| run.id).collect() }
+        let with_steps = self.runs.values().filter(|run| run.steps.is_some());
+        Command::Due { runs: pending.filter(has_timer).chain(with_steps).map(|run| run.id).collect() }
     }
 
     fn find_job(&self, name: &str) -> Option<TaskId> {
@@ -213,6 +217,7 @@ impl World {
             20..22 => Command::Cancel { run: self.pick_run(|_| true)?.id },
             22..25 => Command::Retry {
                 run: self.pick_run(|run| run.state != RunState::Finished && !run.state.is_ready())?.id,
+                from: self.rng.one_in(4).then(|| self.rng.one_of(STEP_NAMES).into()),
             },
             25..27 => Command::Resolve {
                 run: self.pick_run(|run| run.state.is_lost())?.id,
@@ -257,6 +262,7 @@ impl World {
             _ if matches!(run.state, RunState::Assigned { .. }) => {
                 return Some(Command::Grant { run: run.id, token, session, position: None });
             }
+            3.. if run.awaited_step().is_some() => Verdict::Snooze { delay_ms: 1, reason },
             2 | 3 => Verdict::Failure { reason },
             4 => Verdict::Unfit { reason },
             5 => Verdict::Lost { reason },
@@ -266,11 +272,38 @@ impl World {
         self.complete(&run, verdict)
     }
 
+    fn step(&mut self) -> Option<Command> {
+        let (name, value) = (self.rng.one_of(STEP_NAMES).to_owned(), self.rng.below(9).to_string());
+        if self.rng.one_in(6) {
+            return Some(Command::Answer {
+                run: self.pick_run(|run| run.steps.is_some() && is_unfinished(run))?.id,
+                name: "wait".into(),
+                value,
+            });
+        }
+        // Leave calls without steps too, because only those can be replaced.
+        let run = self.pick_run(|run| is_on_worker(run) && run.id.number % 2 == 0)?;
+        let action = match name.as_str() {
+            "run" if self.rng.one_in(3) => StepAction::Start,
+            "run" => StepAction::Finish { value, ran_ms: self.rng.below(500) },
+            "fail" => StepAction::Fail { error: value, ran_ms: 0, retry: None },
+            "sleep" => StepAction::Sleep(self.rng.below(2000)),
+            "wait" => StepAction::Wait { timeout_ms: self.rng.below(4000), prompt: value, is_boolean: false },
+            _ => {
+                let call = NewCall { job: self.rng.one_of(["a", "b"]).into(), ..NewCall::default() };
+                let subtasks = vec![NewSubtask { call, params: None }; run.id.number as usize % 3];
+                StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: u64::MAX })
+            }
+        };
+        Some(Command::Step { run: run.id, token: run.attempts.last()?.token, name, action })
+    }
+
     /// Returns the commands of an entry. `Assign` comes last, so that the state after the entry shows the conditions of each start.
     fn entry(&mut self) -> Vec<Command> {
         let mut commands = Vec::from_iter(self.steer());
         for _ in 0..self.rng.below(8) {
-            commands.extend(match self.rng.below(10) {
+            commands.extend(match self.rng.below(13) {
+                10.. => self.step(),
                 0 | 1 => Some(self.enqueue()),
                 2 => Some(self.due()),
                 3 | 4 => self.rng.pick(&Vec::from_iter(self.jobs.clone())).map(|task| Command::Sweep { task }),
@@ -317,6 +350,7 @@ impl World {
                     written.insert(run.id);
                     self.runs.insert(run.id, run);
                 }
+                Change::Put { table: Table::Steps, key, value } => self.check_step(&entry, key, value),
                 Change::Delete { table: Table::Runs, key } => {
                     let id = decode_run(key).expect("a key");
                     let (run, call) = (self.runs.remove(&id), self.promised.remove(&id));
@@ -373,6 +407,23 @@ impl World {
             (Command::Resolve { run, resolution: LostRunOutcome::Finished }, _) => _ = self.succeeded.insert(*run),
             _ => {}
         }
+    }
+
+    fn check_step(&mut self, entry: &Entry, key: &[u8], value: &[u8]) {
+        let Some((run, name)) = keys::Step::decode(key) else { return };
+        let new: Step = decode(Kind::Step, value).expect("a step");
+        let old: Option<Step> = read_record(&self.tables, &Key::Step(run, name)).expect("readable");
+        if let Some(old) = old.filter(|old| old.state.is_closed()) {
+            let is_forgotten = matches!(entry.items[0].command, Command::Retry { from: Some(_), .. });
+            let is_retried = old.state != StepState::Finished && !new.state.is_closed();
+            assert!(is_forgotten || is_retried, "{old:?} of {run} is written again: {new:?}");
+        }
+        self.seen.extend(match (new.kind, new.state) {
+            (StepKind::Gather, StepState::Finished) if new.total > 0 => Some("a join"),
+            (StepKind::Gather, StepState::Retrying) => Some("an abandoned gather"),
+            (_, StepState::TimedOut) => Some("a timeout"),
+            _ => None,
+        });
     }
 
     fn check_start(&self, id: RunId) {
@@ -468,7 +519,9 @@ impl World {
             self.now = self.now.plus_millis(60_000);
             self.apply([self.retain()]);
         }
-        for table in [Table::Status, Table::Runs, Table::Jobs, Table::Calls, Table::Backlog, Table::Payloads] {
+        for table in
+            [Table::Status, Table::Runs, Table::Jobs, Table::Calls, Table::Backlog, Table::Payloads, Table::Steps]
+        {
             assert!(self.tables.dump(table).is_empty(), "retention has left records in {table:?}");
         }
     }
@@ -506,6 +559,6 @@ fn random_calls_keep_their_promises() {
         assert_eq!(check(&world.tables), Ok(Vec::new()));
         seen = world.seen;
         // The first four seeds are fixed, so this check does not depend on luck.
-        assert!(seeds.get(3) != Some(seed) || seen.len() == 6, "the seeds have shown only {seen:?}");
+        assert!(seeds.get(3) != Some(seed) || seen.len() == 9, "the seeds have shown only {seen:?}");
     }
 }

@@ -21,7 +21,7 @@ impl World {
             2 | 3 => {
                 runs.retain(|run| run.child.is_none() && matches!(run.state, RunState::Failed | RunState::Terminated));
                 let run = self.rng.pick(&runs)?.id;
-                Command::Retry { run }
+                Command::Retry { run, from: None }
             }
             4 | 5 => {
                 runs.retain(|run| !run.state.is_terminal() && (run.child.is_none() || self.rng.one_in(3)));

@@ -328,7 +328,7 @@ impl World {
                 retry: self.rng.one_in(2),
                 until: self.future_time(),
             },
-            10 => Command::Retry { run: self.run_id() },
+            10 => Command::Retry { run: self.run_id(), from: None },
             11 if self.rng.one_in(20) => {
                 Command::ResetClock { to: Timestamp::from_millis(self.now - self.rng.below(20) as i64) }
             }

@@ -16,7 +16,7 @@ use std::fmt::Write;
 pub(super) fn principal(line: &Line<'_>, command: &Command) -> Principal {
     match (line.number("as"), command.call()) {
         (Some(id), _) if line.verb != "refused" => Principal::Token(id),
-        (_, Call::Internal | Call::Connect) => Principal::Leader,
+        (_, Call::Internal | Call::Connect | Call::WriteStep) => Principal::Leader,
         _ => Principal::Key { epoch: u32::try_from(line.number("epoch").unwrap_or(0)).expect("an epoch") },
     }
 }

@@ -35,6 +35,7 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 arguments: vec![b'0'; line.number("bytes").unwrap_or(1) as usize],
                 due: line.timestamp("at"),
                 wait_ms_max: line.number("max_wait"),
+                joins: line.has("join"),
                 options: CallOptions {
                     key: text("key"),
                     group_key: text("group_key"),

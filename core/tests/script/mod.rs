@@ -8,6 +8,7 @@ mod needs;
 mod problems;
 mod recent;
 mod show;
+mod steps;
 mod words;
 
 use sched_core::apply::{LogPosition, apply_entry};
@@ -103,6 +104,11 @@ impl ScriptRunner {
                 "show" => self.show(&mut out),
                 "queues" => self.show_queues(&mut out),
                 "sweeps" => self.show_sweeps(&mut out, line.plain[0]),
+                "steps" => steps::show(
+                    &self.tables,
+                    &mut out,
+                    &self.read(&Key::Run(run_id(line.plain[0]))).expect("run exists"),
+                ),
                 "ready" => self.show_ready_list(&mut out),
                 "inputs" => self.show_inputs(&mut out, line.plain[0]),
                 "settings" => self.show_settings(&mut out),
@@ -306,7 +312,12 @@ impl ScriptRunner {
                 task: nth_task(),
                 params: Vec::from_iter(line.options.get("param").map(|value| ("P".into(), (*value).into()))),
             },
-            "retry" => Command::Retry { run: run_id(word(0)) },
+            "retry" => Command::Retry { run: run_id(word(0)), from: line.plain.get(1).map(|name| (*name).into()) },
+            "step" => {
+                let (run, action) = (run_id(word(0)), steps::parse_action(line));
+                Command::Step { run, token: self.attempt_token(line, run), name: word(1).into(), action }
+            }
+            "answer" => Command::Answer { run: run_id(word(0)), name: word(1).into(), value: word(2).into() },
             "cancel" => Command::Cancel { run: run_id(word(0)) },
             "cancel-all" => Command::CancelAll { task: nth_task(), only_backfills: line.has("backfills") },
             "pause" => Command::Pause { task: nth_task(), until: line.timestamp("until"), note: "note".into() },

@@ -71,6 +71,10 @@ pub(super) fn show_reply(reply: &Reply) -> String {
             }
         }
         Reply::Sweep(sweep) => format!("sweep changed={} skipped={} of {}", sweep.changed, sweep.skipped, sweep.total),
+        Reply::Step { step, must_suspend } => {
+            step.as_deref().map_or("no step".into(), super::steps::describe)
+                + if *must_suspend { "; suspend" } else { "" }
+        }
         Reply::AccessToken { id } => format!("token {id}"),
         Reply::Calendar { generation } => format!("calendar at {generation}"),
         Reply::Completed { current } => format!("completed current={current}"),

@@ -217,7 +217,10 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     TaskSpec {
         namespace: line.options.get("namespace").copied().unwrap_or("default").to_owned(),
         name: (name != "-").then(|| name.to_owned()),
-        labels: BTreeMap::from_iter(line.options.get("label").map(|v| ("app".to_owned(), (*v).to_owned()))),
+        labels: [("label", "app"), ("subtask_of", "subtask-of")]
+            .into_iter()
+            .filter_map(|(option, label)| Some((label.to_owned(), (*line.options.get(option)?).to_owned())))
+            .collect(),
         policy: policy(line),
         bounds: bounds(line),
         ..TaskSpec::new(schedule(line), action)

@@ -52,7 +52,7 @@ pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) ->
         let run = Some(id);
         async move {
             let outcome = match change {
-                RunChange::Retry => changes::retry(api, v1::RetryRequest { request, run }).await,
+                RunChange::Retry => changes::retry(api, v1::RetryRequest { request, run, from: None }).await,
                 RunChange::Cancel => changes::cancel(api, v1::CancelRequest { request, run }).await,
                 _ => changes::resolve_lost_run(api, v1::ResolveRequest { request, run, resolution }).await,
             };

@@ -153,6 +153,9 @@ impl GrpcServices {
         if let Some(Unencoded(message)) = request.extensions_mut().remove() {
             return self.call_unencoded(request.map(|_| message), |handlers, request| handlers.enqueue(request));
         }
+        if let Some(Unencoded(message)) = request.extensions_mut().remove() {
+            return self.call_unencoded(request.map(|_| message), |handlers, request| handlers.write_step(request));
+        }
         match service {
             Service::Scheduler => self.scheduler.clone().call(request),
             Service::Access => self.access.clone().call(request),

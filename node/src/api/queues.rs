@@ -101,7 +101,7 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
     for run in state::first_waiting_runs(view)? {
         if let Some(queue) = &run.queue {
             let due = oldest.entry(Key::Queue(&run.namespace, queue).encode()).or_insert(i64::MAX);
-            *due = run.scheduled_at.as_millis().min(*due);
+            *due = run.due_since().as_millis().min(*due);
         }
     }
     Ok(oldest)

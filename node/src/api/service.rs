@@ -1,7 +1,7 @@
 //! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring module.
 
 use super::cluster::{channels, check, members, overview, problems, workers};
-use super::jobs::{enqueue, publish, sweeps};
+use super::jobs::{enqueue, publish, steps, sweeps};
 use super::tasks::{apply, changes, definitions, submit, task_lists};
 use super::{
     ApiContext, CallerApi, calendars, change_runs, groups, lists, logs, minutes, queues, reads, timeline, watch,
@@ -76,6 +76,9 @@ serve! {
         submit_many(SubmitManyRequest) = submit::submit_many;
         enqueue(EnqueueRequest) = enqueue::enqueue;
         change_calls(ChangeCallsRequest) = sweeps::change_calls, after publish::complete_deployments;
+        write_step(WriteStepRequest) = steps::write;
+        list_steps(ListStepsRequest) = steps::list;
+        answer(AnswerRequest) = steps::answer;
         dequeue(DequeueRequest) = changes::dequeue;
         r#move(MoveRequest) = changes::reschedule_task;
         trigger(TriggerRequest) = changes::trigger, after publish::complete_deployments;

@@ -31,7 +31,7 @@ impl Backend for WebBackend {
     }
 
     fn takes_unencoded(&self, call: Call) -> bool {
-        matches!(call, Call::Poll | Call::Enqueue) && self.api.is_leading()
+        matches!(call, Call::Poll | Call::Enqueue | Call::WriteStep) && self.api.is_leading()
     }
 
     async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status> {

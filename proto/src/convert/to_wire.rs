@@ -14,8 +14,10 @@ use sched_core::command::SpoolOp;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::jobs::{CallStage, Sweep, SweepAction};
+use sched_core::limits::{RESULT_BYTES_MAX, STEPS_BYTES_MAX};
 use sched_core::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use sched_core::run::reason::RunReason;
+use sched_core::run::steps::{Step, Subtask, SubtaskOutcome};
 use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
@@ -338,6 +340,9 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     };
     let (pending, delayed_until) = match state {
         RunState::Pending(Ready) => (v1::Pending::Ready, None),
+        _ if run.is_suspended() => {
+            (v1::Pending::Suspended, run.awaited_step().map(|(at, _)| at).filter(|at| *at < Timestamp::MAX))
+        }
         RunState::Pending(Delayed { until }) => (v1::Pending::Delayed, Some(until)),
         RunState::Pending(Deferred | Successor) => (v1::Pending::Deferred, None),
         RunState::Pending(Blocked) => (v1::Pending::Blocked, None),
@@ -409,6 +414,8 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             lost: children.lost,
         }),
         skipped: run.is_skipped(),
+        steps: run.steps.as_ref().map_or(0, |steps| steps.count),
+        subtask_of: run.subtask.as_ref().map(|link| run_id(link.parent)),
         call: run.call.as_ref().map(|call| v1::CallDetails {
             args_preview: String::from_utf8_lossy(call.preview()).into_owned(),
             args_bytes: call.argument_bytes,
@@ -423,6 +430,41 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             RunState::Failed => last_line(&run.output_tail),
             _ => String::new(),
         },
+    }
+}
+
+/// Converts a step with its subtasks.
+pub fn step(step: Step, subtasks: Vec<Subtask>) -> v1::Step {
+    let convert = |Subtask { run, outcome }| {
+        let failed = |error| (v1::StepState::Failed, String::new(), error);
+        let (state, result, error) = match outcome {
+            SubtaskOutcome::Open => (v1::StepState::Open, String::new(), String::new()),
+            SubtaskOutcome::Finished(result) => (v1::StepState::Finished, result, String::new()),
+            SubtaskOutcome::Failed(error) => failed(error),
+            SubtaskOutcome::TooLarge => failed(format!(
+                "result too large: at most {RESULT_BYTES_MAX} bytes, and {STEPS_BYTES_MAX} for all steps"
+            )),
+            SubtaskOutcome::Deleted => failed("lost".to_owned()),
+        };
+        v1::Subtask { run: Some(run_id(run)), state: state.into(), result, error }
+    };
+    let Step { name, value, error, by, prompt, total, ended, failed, .. } = step;
+    v1::Step {
+        name,
+        // Both enumerations have the same order on the wire, where 0 means unspecified.
+        kind: step.kind as i32 + 1,
+        state: step.state as i32 + 1,
+        value_json: value,
+        error,
+        by,
+        prompt,
+        started_at_unix_ms: step.started_at.as_millis(),
+        ended_at_unix_ms: step.ended_at.map(Timestamp::as_millis),
+        until_unix_ms: step.until.map(Timestamp::as_millis),
+        total,
+        ended,
+        failed,
+        subtasks: subtasks.into_iter().map(convert).collect(),
     }
 }
 
@@ -490,6 +532,7 @@ fn attempt(attempt: &Attempt) -> v1::Attempt {
         Some(AttemptEnd::Failure) => v1::AttemptEnd::Failure,
         Some(AttemptEnd::WorkerLost) => v1::AttemptEnd::WorkerLost,
         Some(AttemptEnd::Refused) => v1::AttemptEnd::Refused,
+        Some(AttemptEnd::Suspended) => v1::AttemptEnd::Suspended,
         Some(AttemptEnd::Snoozed) => v1::AttemptEnd::Snoozed,
         Some(AttemptEnd::Cancelled) => v1::AttemptEnd::Cancelled,
         Some(AttemptEnd::ReportedLate) => v1::AttemptEnd::ReportedLate,

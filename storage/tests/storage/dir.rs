@@ -102,12 +102,12 @@ fn an_unknown_format_or_damaged_identity_stops_the_node() {
     let whole = fs::read(&path).unwrap();
     // The second byte is the record's version. The checksum is updated to match.
     let mut newer = whole[..whole.len() - 4].to_vec();
-    newer[1] = 9;
+    newer[1] = 200;
     let crc = crc32c::crc32c(&newer);
     newer.extend_from_slice(&crc.to_le_bytes());
     fs::write(&path, &newer).unwrap();
     let e = DataDir::open(tmp.path()).err().unwrap();
-    assert!(matches!(e, StorageError::Format { found: 9, .. }), "{e}");
+    assert!(matches!(e, StorageError::Format { found: 200, .. }), "{e}");
     for i in 0..whole.len() {
         let mut bad = whole.clone();
         bad[i] ^= 0x20;

@@ -182,7 +182,9 @@ pub(crate) async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id
     let dequeue = v1::DequeueRequest { request: request(), task: task.clone(), kill: true };
     let trigger = v1::TriggerRequest { request: request(), task: task.clone(), params: Vec::new() };
     let cancel = v1::CancelRequest { request: request(), run };
-    let retry = v1::RetryRequest { request: request(), run };
+    let retry = v1::RetryRequest { request: request(), run, from: None };
+    let answer =
+        v1::AnswerRequest { request: request(), run, name: "a".into(), value_json: "1".into(), ..Default::default() };
     let logs = v1::LogsRequest { run, ..v1::LogsRequest::default() };
     let outcomes = [
         api.get_task(v1::GetTaskRequest { task }).await.map(drop),
@@ -191,6 +193,8 @@ pub(crate) async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id
         api.trigger(trigger).await.map(drop),
         api.cancel(cancel).await.map(drop),
         api.retry(retry).await.map(drop),
+        api.answer(answer).await.map(drop),
+        api.list_steps(v1::ListStepsRequest { run, brief: false }).await.map(drop),
         api.logs(logs).await.map(drop),
     ];
     let refusal = |outcome: Result<(), tonic::Status>| {

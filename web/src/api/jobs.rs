@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct NewCall {
+pub(super) struct NewCall {
     /// Name of the job: its application, a dot, and its function, as in shop.send
     job: String,
     /// The arguments: any JSON of at most 1 MiB; the worker gets the same bytes
@@ -52,7 +52,7 @@ struct NewCall {
     expires: Option<String>,
     /// Of the job's calls with the same key, at most one runs and one waits
     key: Option<String>,
-    /// What happens to a waiting call with the same key; keep by default
+    /// What happens to a waiting call with the same key; keep by default. With join, a call that has started is kept too
     if_exists: Option<IfExists>,
     /// Longest time by which replacements can postpone a call; ten times `delay` by default
     max_wait: Option<Duration>,
@@ -76,18 +76,28 @@ struct NewCall {
 enum IfExists {
     Keep,
     Replace,
+    Join,
 }
 
 async fn enqueue(input: &ParsedRequest) -> HandlerResult {
-    let (namespace, scope, mut calls) = (input.namespace().to_owned(), input.request_scope(), Vec::new());
-    for (index, Object(call)) in input.take_body(parse_calls).await?.into_iter().enumerate() {
-        calls.push(call.into_message(&scope).map_err(|error| error.at_index(index))?);
-    }
+    let calls = to_messages(input.take_body(parse_calls).await?, &input.request_scope())?;
+    let namespace = input.namespace().to_owned();
     let request = Some(input.key.to_request_key(&namespace));
     Ok(json_response(&input.call_grpc(v1::EnqueueRequest { request, namespace, calls }).await?))
 }
 
-fn parse_calls(json: &[u8]) -> Result<Vec<Object<NewCall>>, ParseError> {
+pub(super) fn to_messages(
+    calls: Vec<Object<NewCall>>,
+    scope: &RequestScope<'_>,
+) -> Result<Vec<v1::NewCall>, Rejection> {
+    calls
+        .into_iter()
+        .enumerate()
+        .map(|(index, call)| call.0.into_message(scope).map_err(|e| e.at_index(index)))
+        .collect()
+}
+
+pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<Object<NewCall>>, ParseError> {
     // Count the calls first, because a parsed call can take far more memory than its text.
     let written = Vec::from_iter(raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1));
     if written.len() > SUBMIT_MANY_ITEMS_MAX {
@@ -120,6 +130,7 @@ impl NewCall {
             expiry: expiry.transpose()?,
             key: self.key,
             replace: self.if_exists == Some(IfExists::Replace),
+            join: self.if_exists == Some(IfExists::Join),
             max_wait_ms: self.max_wait.map(|wait| wait.ms),
             group_key: self.group_key,
             priority: self.priority,

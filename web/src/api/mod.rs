@@ -19,6 +19,7 @@ mod response;
 mod route;
 mod runs;
 mod schema;
+mod steps;
 mod table;
 mod tasks;
 mod upcoming;

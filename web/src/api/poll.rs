@@ -127,7 +127,7 @@ enum Outcome {
 // A string that tolerates invalid Unicode. With a plain `String`, output that was cut within a surrogate pair would fail the worker's whole
 // poll.
 #[derive(Default, JsonSchema)]
-struct Text(String);
+pub(super) struct Text(pub(super) String);
 
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -139,7 +139,7 @@ impl<'de> Deserialize<'de> for Text {
 /// Identifies an attempt by its run id and attempt token, for example `42:3@1057.0`.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(try_from = "String")]
-struct AttemptName(pb::Attempt);
+pub(super) struct AttemptName(pub(super) pb::Attempt);
 
 impl TryFrom<String> for AttemptName {
     type Error = String;

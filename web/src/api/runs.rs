@@ -28,7 +28,8 @@ pub(super) fn routes() -> Vec<Route> {
         call!(GET "/runs/{run}/explain" ExplainRequest, "Explains the state of a run")
             .request(|input| Ok(v1::ExplainRequest { subject: Some(explain_request::Subject::Run(input.path_run()?)) }))
             .list("lines", |reply| reply.lines),
-        call!(POST "/runs/{run}/retry" RetryRequest { run: path_run }, "Gives a failed run new attempts").document(),
+        call!(POST "/runs/{run}/retry" RetryRequest { run: path_run, from: query }, "Gives a failed run new attempts")
+            .document(),
         call!(POST "/runs/{run}/cancel" CancelRequest { run: path_run }, "Cancels a run that has not ended").document(),
         call!(POST "/tasks/{task}/cancel" CancelAllRequest { task: path_task, backfills: query },
             "Cancels all runs of a task that have not ended; the task stays scheduled")

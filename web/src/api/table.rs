@@ -1,7 +1,7 @@
 //! The table of all routes. A test checks that each gRPC call either has a route or is listed as an exception, with a reason.
 
 use super::route::Route;
-use super::{access, alerts, cluster, jobs, openapi, output, poll, queues, runs, tasks, upcoming, watch};
+use super::{access, alerts, cluster, jobs, openapi, output, poll, queues, runs, steps, tasks, upcoming, watch};
 use std::sync::LazyLock;
 
 /// Returns all routes.
@@ -11,6 +11,7 @@ pub(super) fn routes() -> &'static [Route] {
             tasks::routes,
             runs::routes,
             jobs::routes,
+            steps::routes,
             output::routes,
             upcoming::routes,
             queues::routes,

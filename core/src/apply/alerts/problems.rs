@@ -32,10 +32,7 @@ pub(crate) fn update(
         ctx.close_problem(id, ending)?;
     }
     for (id, report) in open.iter().take(ITEMS_PER_COMMAND_MAX) {
-        let similar = keys::Problem::with(id.kind as u8).with(&id.namespace);
-        let is_full = ctx.meta.problems[id.kind as usize] >= PROPOSED_PROBLEMS_MAX as u64
-            && similar.scan(&ctx.staged, PROPOSED_PROBLEMS_MAX)?.len() == PROPOSED_PROBLEMS_MAX;
-        if !is_full || Problem::read(&ctx.staged, id)?.is_some() {
+        if ctx.has_room_for_problem(id)? || Problem::read(&ctx.staged, id)?.is_some() {
             ctx.open_problem(id.clone(), |_| report.clone())?;
         }
     }
@@ -66,6 +63,13 @@ pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Repl
 }
 
 impl ApplyContext<'_> {
+    /// Whether the namespace has fewer than [`PROPOSED_PROBLEMS_MAX`] problems of this kind.
+    pub(crate) fn has_room_for_problem(&self, id: &ProblemId) -> Result<bool, StorageFault> {
+        let similar = keys::Problem::with(id.kind as u8).with(&id.namespace);
+        Ok(self.meta.problems[id.kind as usize] < PROPOSED_PROBLEMS_MAX as u64
+            || similar.scan(&self.staged, PROPOSED_PROBLEMS_MAX)?.len() < PROPOSED_PROBLEMS_MAX)
+    }
+
     /// Updates a task's count of consecutive failures after a run has finished, failed or been lost, and opens or closes the task's
     /// problem. Call this only for runs that count towards the task's health. The caller must store `status`.
     pub(crate) fn record_health(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {

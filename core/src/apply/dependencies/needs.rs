@@ -282,13 +282,13 @@ impl ApplyContext<'_> {
     }
 
     /// Whether retention must keep `run` for a waiting downstream run. That is the case if the downstream run needs this occurrence, or if
-    /// the leader has not yet determined which occurrence the downstream run needs.
+    /// the leader has not yet determined which occurrence the downstream run needs. A run also stays until its subtasks are cancelled.
     pub(crate) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
         for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
             if !keys::Need::with(run.id.task).with(at).scan(&self.staged, 1)?.is_empty() {
                 return Ok(true);
             }
         }
-        Ok(false)
+        Ok(run.abandoned_gather().is_some())
     }
 }

@@ -47,6 +47,7 @@ impl ApplyContext<'_> {
 
     /// Updates the counters for the collected changes of calls, and fills the places that have become free in their lanes.
     pub(crate) fn settle_calls(&mut self) -> Result<(), StorageFault> {
+        self.count_subtasks()?;
         for failed in std::mem::take(&mut self.failed_job_runs) {
             self.call_failure_job(failed)?;
         }

@@ -6,7 +6,6 @@
 use crate::access::NamespaceRules;
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::apply::tasks::submit::submit;
-use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::jobs::calls::calls_with_key;
@@ -26,7 +25,7 @@ pub(crate) fn enqueue(
     calls: &[NewCall],
     new_jobs: &[(TaskSpec, Policy)],
     default_quota: u64,
-) -> Result<Reply, HandlerError> {
+) -> Result<Vec<RunId>, HandlerError> {
     let backlog_bytes = |ctx: &ApplyContext<'_>| ctx.get(&Key::BacklogBytes(namespace)).map(Option::unwrap_or_default);
     let before: u64 = backlog_bytes(ctx)?;
     let mut runs = Vec::with_capacity(calls.len());
@@ -58,7 +57,7 @@ pub(crate) fn enqueue(
         );
         return Err(Rejection::overloaded(what, 5000).into());
     }
-    Ok(Reply::Runs(runs))
+    Ok(runs)
 }
 
 fn find_or_create_job(
@@ -95,7 +94,9 @@ impl ApplyContext<'_> {
         let now = self.now();
         let mut new = match &old {
             Some(old) if !call.options.replaces => return Ok(old.id),
-            Some(old) => old.clone(),
+            Some(old) if old.steps.is_none() => old.clone(),
+            // Early answers were meant for the old arguments.
+            Some(old) => self.delete_steps(old.id).map(|()| Run { steps: None, ..old.clone() })?,
             None => {
                 status.runs_created += 1;
                 status.newest_run = status.runs_created;
@@ -140,7 +141,8 @@ impl ApplyContext<'_> {
         Ok(new.id)
     }
 
-    /// Returns the call that has the key of `call` and has not started. Before that, ends the calls with this key that must not run.
+    /// Returns the call that has the key of `call` and has not started, or any that `call` joins. Before that, ends the calls with
+    /// this key that must not run. A call with steps is never replaced, because its work would stay half done.
     fn find_call_to_merge_into(
         &mut self,
         task: TaskId,
@@ -150,13 +152,16 @@ impl ApplyContext<'_> {
         let Some(key) = &call.options.key else { return Ok(None) };
         // Begin with the successor, because the end of the call before it changes its record.
         for run in self.unfinished_calls(task, key)?.iter().rev().filter(|run| run.state.is_pending()) {
-            if call.options.replaces && run.has_started() {
+            if call.options.replaces && run.has_started() && run.steps.is_none() {
                 self.stop_run(status, run, StopReason::Replaced)?;
             } else {
                 self.end_call_if_unwanted(status, run)?;
             }
         }
-        Ok(self.unfinished_calls(task, key)?.pop().filter(|last| !last.has_started()))
+        Ok(self
+            .unfinished_calls(task, key)?
+            .pop()
+            .filter(|last| !last.has_started() || call.joins && last.stopping.is_none()))
     }
 
     fn unfinished_calls(&self, task: TaskId, key: &str) -> Result<Vec<Run>, StorageFault> {
@@ -177,7 +182,9 @@ impl ApplyContext<'_> {
     /// Whether a later call has replaced this call while it was on a worker, so that it must get no further attempt. A LOST call has
     /// released its key, so any other unfinished call with the key replaces it.
     pub(crate) fn is_replaced(&self, run: &Run) -> Result<bool, StorageFault> {
-        let replaces = |other: &Run| run.state.is_lost() || other.call.as_ref().is_some_and(|it| it.options.replaces);
+        let replaces = |other: &Run| {
+            run.state.is_lost() || run.steps.is_none() && other.call.as_ref().is_some_and(|it| it.options.replaces)
+        };
         Ok(self.calls_sharing_key(run)?.iter().any(|other| other.id != run.id && replaces(other)))
     }
 

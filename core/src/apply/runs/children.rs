@@ -6,6 +6,7 @@
 
 use super::retry::begin_new_round;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
+use crate::apply::run_index_keys;
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
@@ -13,7 +14,7 @@ use crate::limits;
 use crate::run::WaitReason::{Absent, Blocked, Deferred, Ready};
 use crate::run::children::{Child, Children, parallel_group_name};
 use crate::run::reason::{RunReason, StopReason};
-use crate::run::{Run, RunState};
+use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::{Key, KeyRange, Table, View, decode_run};
 use crate::task::{ConcurrencyGroup, OverlapPolicy, TaskStatus};
 use crate::time::Timestamp;
@@ -154,7 +155,10 @@ impl ApplyContext<'_> {
 
     /// Stores a new or retried child run. If the task has other child runs on the same worker, this method applies the overlap policy.
     fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
-        let is_occurrence = old.is_none() && !run.origin.is_sequential();
+        let manual_parent =
+            run.parent().filter(|_| run.origin == RunOrigin::Manual(None)).map(|id| self.listed_run(id));
+        let is_subtask = manual_parent.transpose()?.is_some_and(|parent| parent.subtask.is_some());
+        let is_occurrence = old.is_none() && !run.origin.is_sequential() && !is_subtask;
         // With the overlap policy `queue-all`, the new child queues behind the earlier children and does not affect them.
         let is_occurrence = is_occurrence && status.policy.overlap != OverlapPolicy::QueueAll;
         let (overlap, mut obstacle) = (status.policy.overlap, None);
@@ -395,15 +399,25 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Deletes the children of an ended parent. They have no index entries.
-    pub(crate) fn delete_children(&mut self, parent: &Run) {
-        let Some(children) = parent.children else { return };
+    /// Deletes the children of an ended parent.
+    pub(crate) fn delete_children(&mut self, parent: &Run) -> Result<(), StorageFault> {
+        let Some(children) = parent.children else { return Ok(()) };
         let (key, numbers) = (|number| Key::Run(RunId::new(parent.id.task, number)), children.numbers());
+        let [from, to] =
+            [numbers.start, numbers.end].map(|number| Key::Step(RunId::new(parent.id.task, number), "").encode());
+        if !self.staged.scan(Table::Steps, &from, &to, 1)?.is_empty() {
+            // Only children with steps have further records, or an index entry.
+            for id in numbers.clone().map(|number| RunId::new(parent.id.task, number)) {
+                run_index_keys(&self.listed_run(id)?).iter().flatten().for_each(|key| self.delete(key));
+                self.delete_steps(id)?;
+            }
+        }
         if children.total > CHILDREN_DELETED_SINGLY_MAX {
             self.staged.delete_range(Table::Runs, key(numbers.start).encode(), key(numbers.end).encode());
         } else {
             numbers.for_each(|number| self.delete(&key(number)));
         }
+        Ok(())
     }
 
     /// Returns the task's unfinished child runs.

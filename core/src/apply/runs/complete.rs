@@ -72,10 +72,11 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     run.started_at = Some(result.started_at);
     run.ran_ms = u64::try_from(result.ended_at.millis_since(result.started_at)).ok();
     run.exit_code = result.exit_code;
-    let tail = &result.output_tail;
+    // After a suspension, the record still has the earlier output.
+    let tail = [&run.output_tail[..], &result.output_tail].concat();
     run.output_tail = tail[tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX)..].to_vec();
     // If a failed attempt reports no result, keep the earlier result for the next attempt.
-    if result.verdict == Verdict::Success || !result.result.is_empty() {
+    if result.verdict.is_success() || !result.result.is_empty() {
         run.result = result.result[..result.result.len().min(limits::RESULT_BYTES_MAX)].to_vec();
     }
 }
@@ -240,6 +241,21 @@ impl EndingAttempt<'_, '_> {
     fn complete(mut self, result: &RunResult, session: &Session) -> Result<(), StorageFault> {
         record_result(&mut self.new, self.token, result);
         let reported = |message| Cause::Reported(truncate_reason(message).to_owned());
+        if let Some((wakes_at, name)) = self.old.awaited_step() {
+            if matches!(result.verdict, Verdict::Snooze { .. }) {
+                self.end_without_try(AttemptEnd::Suspended);
+                let delay_ms = wakes_at.max(self.ctx.now()).millis_since(self.ctx.now()).unsigned_abs();
+                let reason = if delay_ms == 0 {
+                    RequeueReason::Woken(self.ctx.now())
+                } else {
+                    RequeueReason::Suspended(name.clone())
+                };
+                return self.requeue(delay_ms.min(limits::DURATION_MS_MAX), reason);
+            } else if result.verdict.is_success() {
+                self.end(AttemptEnd::Failure);
+                return self.fail_run(RunReason::StepIgnored(name.clone()));
+            }
+        }
         match (&result.verdict, self.old.stopping) {
             (Verdict::Success, _) => {
                 self.end(AttemptEnd::Success);
@@ -354,7 +370,7 @@ impl EndingAttempt<'_, '_> {
         self.end(AttemptEnd::Failure);
         let (policy, max) = (self.status.policy.tries, self.old.tries_max(self.status));
         let done = self.new.tries.saturating_sub(self.new.tries_before.unwrap_or(0));
-        if done >= max || self.is_at_most_once() {
+        if !self.new.has_try_left(self.status) {
             return self.fail_run(RunReason::Failed(cause));
         }
         let delay_ms =

@@ -3,6 +3,7 @@
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
+use crate::error::StorageFault;
 use crate::ids::RunId;
 use crate::limits;
 use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
@@ -10,13 +11,13 @@ use crate::run::reason::StopReason;
 use crate::run::{Run, RunState};
 use crate::time::Timestamp;
 
-/// Returns the next time at which `Due` must process an unfinished run: the end of its wait, or its deadline.
+/// Returns the next time at which `Due` must process a run: the end of its wait, its deadline, or its end if it leaves subtasks.
 pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
         RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
         RunState::Pending(Blocked) => run.rate_timer,
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
-        _ => None,
+        _ => run.abandoned_gather().and(run.ended_at),
     };
     of_state.into_iter().chain(deadline(run)).chain(run.call_expiry()).min()
 }
@@ -50,6 +51,9 @@ pub(crate) fn process_due_runs(ctx: &mut ApplyContext<'_>, runs: &[RunId]) -> Re
 fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
     let (task, now) = (run.id.task, ctx.now());
     let is_due = due_at(run).is_some_and(|at| at <= now);
+    if let Some(name) = run.abandoned_gather() {
+        return ctx.cancel_subtasks(run, name).map(|()| true);
+    }
     match run.state {
         _ if run.call_expiry().is_some_and(|expires| expires <= now) => {
             ctx.change_status(task, |ctx, status| ctx.end_call_if_unwanted(status, run).map(drop))?;
@@ -69,15 +73,21 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
         }
         RunState::Pending(Blocked) if run.rate_timer.is_some() => ctx.end_rate_timer(run)?,
         RunState::Pending(Delayed { .. }) if is_due || run.is_delayed_before_clock_reset(now) => {
-            let old = ctx.status(task)?;
-            let mut status = old.clone();
-            ctx.end_delay(&mut status, run)?;
-            // The task's status usually stays the same, so save a write by storing the status only if it has changed.
-            if status != old {
-                ctx.update_status(task, &old, &status)?;
-            }
+            let run = ctx.close_due_steps(run)?;
+            ctx.wake_run(&run)?;
         }
         _ => return Ok(false),
     }
     Ok(true)
+}
+
+impl ApplyContext<'_> {
+    /// Ends the delay of a run.
+    pub(crate) fn wake_run(&mut self, run: &Run) -> Result<(), StorageFault> {
+        let Some(old) = self.find_status(run.id.task)? else { return Ok(()) };
+        let mut status = old.clone();
+        self.end_delay(&mut status, run)?;
+        // The task's status usually stays the same, so save a write by storing the status only if it has changed.
+        if status == old { Ok(()) } else { self.update_status(run.id.task, &old, &status) }
+    }
 }

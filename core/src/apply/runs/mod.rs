@@ -304,7 +304,7 @@ impl ApplyContext<'_> {
     /// Deletes the record of an ended run, with its children. The caller must store `status`.
     pub(crate) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         self.set_run(run.id, Some(run), None)?;
-        self.delete_children(run);
+        self.delete_children(run)?;
         match run_outcome(run.state) {
             _ if run.call.is_some() => {}
             RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
@@ -425,7 +425,11 @@ pub(crate) fn begin_attempt(
     run.started_at = None;
     run.ran_ms = None;
     run.exit_code = None;
-    run.output_tail = Vec::new();
+    // The attempts of a run with steps do different parts of its work, so its record keeps the output of all of them.
+    match &mut run.steps {
+        Some(steps) => steps.awaited.clear(),
+        None => run.output_tail = Vec::new(),
+    }
     if run.attempts.len() == limits::ATTEMPTS_KEPT_MAX {
         run.attempts.remove(0);
     }

@@ -12,9 +12,14 @@ use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready};
-use crate::run::reason::StopReason;
+use crate::run::reason::{RequeueReason, RunReason, StopReason};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::task::{OverlapPolicy, TaskStatus};
+
+/// Whether other runs may start while this backfill run has the turn. A suspended run is in the middle of its work.
+fn lets_others_pass(run: &Run) -> bool {
+    matches!(run.state, RunState::Pending(Delayed { .. } | Needing { .. })) && !run.is_suspended()
+}
 
 impl ApplyContext<'_> {
     /// Decides whether a run may start now, or must wait for other runs of its task.
@@ -50,7 +55,7 @@ impl ApplyContext<'_> {
         let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
             return Ok(false);
         };
-        Ok(!matches!(state(turn)?, RunState::Pending(Delayed { .. } | Needing { .. })))
+        Ok(!lets_others_pass(&self.listed_run(RunId::new(task, turn))?))
     }
 
     /// Whether a catch-up run must wait even though the task allows overlapping runs. Returns `true` if the task has another live catch-up
@@ -58,8 +63,7 @@ impl ApplyContext<'_> {
     fn has_obstacle_to_catch_up(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
         for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
             let run = self.listed_run(RunId::new(task, number))?;
-            let lets_pass = matches!(run.state, RunState::Pending(Delayed { .. } | Needing { .. }));
-            if run.origin.is_sequential() && !(run.origin.yields() && lets_pass) {
+            if run.origin.is_sequential() && !(run.origin.yields() && lets_others_pass(&run)) {
                 return Ok(true);
             }
         }
@@ -86,6 +90,9 @@ impl ApplyContext<'_> {
     /// Ends the delay of a run.
     pub(crate) fn end_delay(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
         let mut new = old.clone();
+        if old.is_suspended() {
+            new.reason = RunReason::Requeued(RequeueReason::Woken(self.now()));
+        }
         if std::mem::take(&mut new.has_lost_turn) && status.turn != Some(old.id.number) {
             status.remove_live_run(old.id.number);
             insert_sorted(&mut status.deferred, old.id.number);

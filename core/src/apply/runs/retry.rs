@@ -16,8 +16,7 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     let mut status = old.clone();
     let reply = Reply::Run { run: Some(id), task: id.task };
     if matches!(old_run.state, RunState::Pending(Delayed { .. })) {
-        ctx.end_delay(&mut status, &old_run)?;
-        ctx.update_status(id.task, &old, &status)?;
+        ctx.wake_run(&old_run)?;
         return Ok(reply);
     }
     if let Some(parent) = old_run.parent() {
@@ -41,7 +40,10 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     if !old.uses_task_quota() {
         ctx.require_task_quota(&old.namespace)?;
     }
-    let place = ctx.manual_run_state(id.task, &old, &old_run.origin)?;
+    let place = match &old_run.subtask {
+        Some(link) => ctx.place_subtask(link.parent, id.task, &old)?,
+        None => ctx.manual_run_state(id.task, &old, &old_run.origin)?,
+    };
     let mut run = old_run.clone();
     begin_new_round(&mut run);
     run.adopt_policy(&status);

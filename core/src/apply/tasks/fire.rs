@@ -172,7 +172,7 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
         let Some(run) = run.filter(|run| run.state.is_ready() && run.tries == 0) else {
             break;
         };
-        if now.millis_since(run.scheduled_at) >= limits::MISSED_THRESHOLD_MS {
+        if now.millis_since(run.due_since()) >= limits::MISSED_THRESHOLD_MS {
             return Ok(Some(number));
         }
     }

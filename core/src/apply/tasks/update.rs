@@ -10,8 +10,8 @@ use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
-use crate::run::RunState;
-use crate::run::WaitReason::{Blocked, Ready};
+use crate::run::WaitReason::{Blocked, Paused, Ready};
+use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::Key;
 use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
@@ -184,15 +184,16 @@ pub(crate) fn requeue_waiting_runs(
         if !old.state.is_pending() {
             continue;
         }
-        // Delete the run and add it again. Deleting frees its place in the old concurrency group, so that another run, or this run itself,
-        // can take that place.
-        ctx.set_run(id, Some(&old), None)?;
+        // Pause the run for a moment. That frees its place in the old concurrency group, so that another run, or this run itself, can
+        // take that place.
+        let paused = Run { state: RunState::Pending(Paused), ..old.clone() };
+        ctx.update_run(&old, &paused)?;
         let mut new = old;
         new.adopt_policy(status);
         if matches!(new.state, RunState::Pending(Ready | Blocked)) {
             new.state = ctx.state_for_due_run(status, &new)?;
         }
-        ctx.set_run(id, None, Some(&new))?;
+        ctx.update_run(&paused, &new)?;
     }
     Ok(())
 }

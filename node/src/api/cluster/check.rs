@@ -11,6 +11,7 @@ use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::status;
 use sched_core::access::Access;
+use sched_core::alerts::problem::ProblemKind;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
 use sched_core::call::Call;
 use sched_core::explain::describe_worker_requirements;
@@ -147,7 +148,11 @@ fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findi
     findings.0.extend(faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check));
     let (open, omitted) = problems::read_visible(&api.replica.view(), access).or_stop();
     for problem in open.iter().filter(|problem| !problems::is_superseded(api, problem, &faults)) {
-        let severity = if problem.id.namespace.is_empty() { Severity::Error } else { Severity::Warning };
+        let severity = match problem.id.kind {
+            ProblemKind::Approval => Severity::Note,
+            _ if problem.id.namespace.is_empty() => Severity::Error,
+            _ => Severity::Warning,
+        };
         findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice());
     }
     if omitted > 0 {

@@ -114,7 +114,7 @@ fn prepare(
 }
 
 /// Validates a call, and resolves its relative times.
-fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
+pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
     wire.request_id.as_ref().map_or(Ok(()), |id| validate_name("request_id", id))?;
     let after = |field, ms: u64| validate_duration(field, ms).map(|()| now.plus_millis(ms.cast_signed()));
     let (due, delay_ms) = match wire.start {
@@ -132,6 +132,7 @@ fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
         arguments: wire.args.to_vec(),
         due,
         wait_ms_max: wire.max_wait_ms.or(default_wait),
+        joins: wire.join,
         options: CallOptions {
             // `validate` rejects `i8::MAX`, and names the accepted range.
             priority: wire.priority.map(|priority| priority.try_into().unwrap_or(i8::MAX)),
@@ -147,12 +148,16 @@ fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
     call.validate().map(|()| call)
 }
 
-fn find_job(view: &impl View, namespace: &str, name: &str) -> Option<TaskId> {
+pub(super) fn find_job(view: &impl View, namespace: &str, name: &str) -> Option<TaskId> {
     read_record(view, &Key::Name(namespace, name)).or_stop()
 }
 
 /// Returns the definition that a job has until a worker publishes it.
-fn default_definition(view: &impl View, namespace: &str, name: &str) -> Result<(TaskSpec, Policy), Rejection> {
+pub(super) fn default_definition(
+    view: &impl View,
+    namespace: &str,
+    name: &str,
+) -> Result<(TaskSpec, Policy), Rejection> {
     let define = || {
         let (app, _) = name.split_once('.').filter(|(_, function)| !function.is_empty())?;
         let action = Action::Worker(v1::WorkerAction { queue: app.to_owned(), job: true, ..Default::default() });

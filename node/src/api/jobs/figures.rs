@@ -152,12 +152,14 @@ fn overrides(access: &Access, task: &Task, published: &PolicySpec) -> Vec<v1::Po
 pub(crate) fn oldest_waiting_call(view: &impl View, id: TaskId) -> Result<Option<i64>, StorageFault> {
     let mut due = Vec::new();
     for (_, number) in scan_calls(view, id, &CallStage::WAITING, ALL_POSITIONS, Order::OldestFirst, 1)? {
-        due.extend(state::read_run(view, RunId::new(id, number))?.map(|run| run.scheduled_at));
+        due.extend(state::read_run(view, RunId::new(id, number))?.map(|run| run.due_since()));
     }
     for (key, lane) in keys::Lane::with(id).records::<Lane>(view, SEARCHED_LANES_MAX)? {
         let (from, to) = lane.backlog_range(id, keys::Lane::parts(&key)?.1);
         for (front, _) in view.scan(Table::Backlog, &from, &to, usize::from(lane.backlog > 0))? {
-            due.push(keys::Backlog::parts(&front)?.2);
+            due.extend(
+                state::read_run(view, RunId::new(id, keys::Backlog::parts(&front)?.3))?.map(|run| run.due_since()),
+            );
         }
     }
     Ok(due.into_iter().min().map(Timestamp::as_millis))

@@ -3,4 +3,5 @@
 pub(super) mod enqueue;
 pub(crate) mod figures;
 pub(super) mod publish;
+pub(super) mod steps;
 pub(super) mod sweeps;

@@ -38,7 +38,7 @@ pub(crate) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
     to_wire::task_reply(reply).ok_or_else(key_reused_error)
 }
 
-fn run_reply(reply: &Reply) -> Result<RunReply, ApiError> {
+pub(crate) fn run_reply(reply: &Reply) -> Result<RunReply, ApiError> {
     to_wire::run_reply(reply).ok_or_else(key_reused_error)
 }
 
@@ -97,7 +97,8 @@ pub(crate) async fn retry(api: &CallerApi, mut call: RetryRequest) -> Result<Run
     disk_guard::reject_if_disks_low(&api.leadership)?;
     let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&context.propose(api, Command::Retry { run }).await?)
+    call.from.as_ref().map_or(Ok(()), |name| validate::validate_name("from", name))?;
+    run_reply(&context.propose(api, Command::Retry { run, from: call.from }).await?)
 }
 
 pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) -> Result<RunReply, ApiError> {

@@ -8,8 +8,8 @@ use sched_core::run::reason::{RunReason, StopReason};
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, View, read_record};
 use sched_proto::v1::{
-    Action, ApplyAppRequest, ManualSchedule, NewCall, NowSchedule, Param, Schedule, TaskSpec, WorkerAction, action,
-    schedule::Form,
+    Action, ApplyAppRequest, ManualSchedule, NewCall, NowSchedule, Param, Schedule, Step, TaskSpec, WorkerAction,
+    action, schedule::Form,
 };
 use sched_sim::{Environment, Mutant, SeededRng, env};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ pub(crate) const POISON: &str = "poison";
 /// Starts of the job `rated` in a second.
 const RATE_PER_SECOND: usize = 2;
 /// The jobs, each as often as it is called. A payload is the name of a job.
-const JOBS: [&str; 8] = ["plain", "plain", "plain", "rated", "rated", "single", "keep", "replace"];
+const JOBS: [&str; 8] = ["plain", "plain", crate::steps::STEPPED, "rated", "rated", "single", "keep", "replace"];
 
 /// Returns the name of a random job.
 pub(crate) fn random_job(chance: &mut SeededRng) -> &'static str {
@@ -85,6 +85,8 @@ struct Inner {
     running: BTreeMap<AttemptToken, String>,
     /// Attempts of healthy jobs that a crash has ended.
     victims: BTreeSet<AttemptToken>,
+    /// Each closed step, as the first attempt has got it.
+    steps: BTreeMap<(RunId, String), Step>,
 }
 
 impl JobHistory {
@@ -102,6 +104,12 @@ impl JobHistory {
         }
         inner.running.insert(token, job.to_owned());
         inner.starts.insert(run, env.now_ms());
+    }
+
+    pub(crate) fn record_step(&self, env: &Environment, run: RunId, step: Step) {
+        if *self.0.lock().steps.entry((run, step.name.clone())).or_insert_with(|| step.clone()) != step {
+            env.record_finding(format!("a step of run {run} has changed to {step:?}"));
+        }
     }
 
     pub(crate) fn record_end(&self, token: AttemptToken, is_crash: bool) {

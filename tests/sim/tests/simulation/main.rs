@@ -19,6 +19,7 @@ mod recorder;
 mod run;
 mod slow_disks;
 mod spares;
+mod steps;
 mod verdict;
 
 use run::{Outcome, derive_seeds};

@@ -3,6 +3,7 @@
 use crate::client::ClientHistory;
 use crate::jobs::{POISON, QUEUE, publish_request};
 use crate::recorder::{ProcessStart, Recorder};
+use crate::steps;
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, VERSION_LABEL};
 use sched_core::workers::lease::stop_and_kill_timeouts;
@@ -15,6 +16,7 @@ use sched_sim::{Environment, Mutant, Port, SeededRng, client_address, env};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Hosts of the workers.
@@ -31,6 +33,8 @@ struct HeldAttempt {
     start: pb::Run,
     /// Absent while it is prefetched.
     ends_at: Option<Duration>,
+    /// The code of a job with steps. It ends when this is dropped.
+    steps: JoinSet<Verdict>,
 }
 
 impl HeldAttempt {
@@ -47,6 +51,8 @@ pub(crate) struct Poller {
     chance: SeededRng,
     recorder: Arc<Recorder>,
     history: Arc<ClientHistory>,
+    /// The worker's host, and the number of nodes.
+    network: (&'static str, u64),
     hello: pb::Hello,
     held: BTreeMap<AttemptKey, HeldAttempt>,
     /// Reports that are not recorded yet. A refusal has no verdict.
@@ -86,6 +92,7 @@ impl Poller {
             chance: env().fork_rng(),
             recorder: recorder.clone(),
             history: history.clone(),
+            network: (host, nodes),
             hello: pb::Hello::default(),
             held: BTreeMap::new(),
             ended: BTreeMap::new(),
@@ -174,7 +181,7 @@ impl Poller {
         self.recorder.record_contact(&self.hello.worker, sent_at);
         for start in reply.start {
             let key = to_keys(&start.attempt).next();
-            self.held.extend(key.map(|key| (key, HeldAttempt { start, ends_at: None })));
+            self.held.extend(key.map(|key| (key, HeldAttempt { start, ends_at: None, steps: JoinSet::new() })));
         }
         to_keys(&reply.stop).for_each(|key| self.end(key, Verdict::Stopped));
         for key in to_keys(&reply.recall) {
@@ -193,13 +200,17 @@ impl Poller {
         let silence = now - self.contact_at;
         for key in Vec::from_iter(self.held.keys().copied()) {
             let running = self.held.values().filter(|held| held.ends_at.is_some()).count();
+            if let Some(verdict) = self.held.get_mut(&key).and_then(|held| held.steps.try_join_next()) {
+                self.end(key, verdict.expect("the job does not panic"));
+                continue;
+            }
             let held = &self.held[&key];
             let is_exclusive = !held.start.may_overlap && !self.env.has_mutant(Mutant::ExclusiveJobKept);
             let is_expiring = is_exclusive && silence >= stop_and_kill_timeouts(lease_from_wire(&held.start)).1;
             match held.ends_at {
                 _ if is_expiring => self.end(key, Verdict::Stopped),
                 Some(at) if at <= now && held.job() == POISON => return self.end_all(Verdict::Abandoned),
-                Some(at) if at <= now => self.end(key, Verdict::Success),
+                Some(at) if at <= now && held.steps.is_empty() => self.end(key, Verdict::Success),
                 None if running < SLOTS as usize && silence <= CONTACT_AGE_MAX => self.begin(key),
                 None if self.chance.chance_permille(50) => self.end(key, Verdict::Stopped),
                 _ => {}
@@ -215,6 +226,9 @@ impl Poller {
         held.ends_at = Some(self.env.uptime() + Duration::from_millis(ms));
         if is_long && self.chance.chance_permille(if held.start.may_overlap { 100 } else { 800 }) {
             self.cut_off_until = Instant::now() + Duration::from_millis(ms);
+        }
+        if held.job() == steps::STEPPED {
+            held.steps.spawn(steps::run_attempt(self.network, key, self.history.clone()));
         }
         let start = ProcessStart {
             run,

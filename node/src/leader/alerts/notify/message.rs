@@ -81,7 +81,11 @@ impl Item {
     /// Returns `critical` or `warning`. These severity names work for both Alertmanager and PagerDuty.
     pub(super) fn severity(&self) -> &'static str {
         match &self.notice.event {
-            Event::Problem { id, .. } if !matches!(id.kind, ProblemKind::Slow | ProblemKind::Undelivered) => "critical",
+            Event::Problem { id, .. }
+                if !matches!(id.kind, ProblemKind::Slow | ProblemKind::Undelivered | ProblemKind::Approval) =>
+            {
+                "critical"
+            }
             _ => "warning",
         }
     }

@@ -278,7 +278,7 @@ fn inspect_run(
         return Ok(());
     };
     let (kind, grace_period, text, advice) = match (run.state, run.attempts.last()) {
-        (RunState::Pending(Ready), _) if now.millis_since(run.scheduled_at) >= WAIT_MS_MAX && !has_worker(run) => {
+        (RunState::Pending(Ready), _) if now.millis_since(run.due_since()) >= WAIT_MS_MAX && !has_worker(run) => {
             // The local tasks of a server share one problem, unless they have receivers of their own.
             if let Some(host) = run.policy.placement.require.get(HOST_LABEL)
                 && status.is_local()
@@ -287,7 +287,7 @@ fn inspect_run(
                 add_absent_host(run, host, found);
                 return Ok(());
             }
-            let (due, wanted) = (run.scheduled_at, describe_worker_requirements(run));
+            let (due, wanted) = (run.due_since(), describe_worker_requirements(run));
             let text = format!("was due at {due} and cannot start: no worker{wanted} is connected.");
             let advice = match run.releases {
                 Some(_) => {
@@ -297,8 +297,8 @@ fn inspect_run(
             };
             (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice)
         }
-        // A call has no usual duration, because its work depends on its arguments.
-        _ if run.call.is_some() => return Ok(()),
+        // A call has no usual duration, because its work depends on its arguments. Neither has one attempt of a run with steps.
+        _ if run.call.is_some() || run.steps.is_some() => return Ok(()),
         // Skip prefetched attempts, because their start time is unknown. A prefetched attempt is sent to a worker before the worker has a
         // free slot.
         (RunState::Running { .. }, Some(attempt)) if !attempt.is_prefetched && status.shared_queue().is_none() => {

@@ -1,0 +1,290 @@
+//! Handles `Step` and `Answer`, and keeps the [steps](crate::run::steps) of a run in line with the run.
+
+mod subtasks;
+
+use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
+use crate::alerts::problem::{Problem, ProblemId};
+use crate::alerts::report::{Incident, Report};
+use crate::call::Call;
+use crate::command::Reply;
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{AttemptToken, RunId};
+use crate::limits::{OPEN_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX};
+use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying};
+use crate::run::steps::{Step, StepAction, StepKind, invalid_step};
+use crate::run::{Run, RunState};
+use crate::tables::{Key, Table, View, keys};
+use crate::time::Timestamp;
+
+/// More records than this are deleted as a range. Fewer are deleted one by one, because each deleted range slows later reads.
+const RECORDS_DELETED_SINGLY_MAX: usize = 32;
+
+/// Handles `Step`. The command changes nothing when it is repeated, so it needs no request key.
+pub(crate) fn write(
+    ctx: &mut ApplyContext<'_>,
+    id: RunId,
+    token: AttemptToken,
+    name: &str,
+    action: &StepAction,
+) -> Result<Reply, HandlerError> {
+    let old = ctx.run_of_attempt(id, token)?;
+    // A script that goes on after an open step has forgotten `set -e`. Only the jobs of applications have concurrent branches.
+    let is_sequential =
+        *action == StepAction::Start || action.kind() != StepKind::Run && old.application_queue().is_none();
+    if is_sequential && old.awaited_step().is_some_and(|(_, awaited)| awaited != name) {
+        return Ok(Reply::Step { step: None, must_suspend: true });
+    }
+    let (stored, now, kind) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now(), action.kind());
+    let new_step = || Step { name: name.to_owned(), kind, state: Retrying, ..Step::default() };
+    let (mut run, mut step) = (old.clone(), stored.clone().unwrap_or_else(new_step));
+    let after = |ms: u64| now.plus_millis(ms.cast_signed());
+    let ended = |step, ran_ms: u64| Step {
+        started_at: now.plus_millis(ran_ms.cast_signed().saturating_neg()),
+        ended_at: Some(now),
+        ..step
+    };
+    // A step that began in the future began before the clock was set back, and its deadline is wrong.
+    let is_unopened = step.state == Retrying || step.until.is_some() && step.started_at > now;
+    match action {
+        _ if step.kind != kind => Err(invalid_step(name, format!("is stored as a {}, not a {kind}", step.kind)))?,
+        StepAction::Gather(gather) if stored.is_some() && gather.subtasks.len() != step.total as usize => {
+            Err(invalid_step(name, format!("is stored with {} subtasks, not {}", step.total, gather.subtasks.len())))?
+        }
+        _ if step.state.is_closed() => {}
+        StepAction::Finish { value, ran_ms } => {
+            step = Step { state: Finished, value: value.clone(), error: String::new(), ..ended(step, *ran_ms) };
+        }
+        StepAction::Fail { error, ran_ms, retry } => {
+            let is_retried = retry.unwrap_or(old.has_try_left(&*ctx.shared_status(id.task)?));
+            step = Step {
+                state: if is_retried { Retrying } else { Failed },
+                error: error.clone(),
+                ..ended(step, *ran_ms)
+            };
+        }
+        _ if step.state == Answered => step = Step { state: Finished, ..ended(step, 0) },
+        _ if is_unopened || kind == StepKind::Run => {
+            step = Step { state: Open, started_at: now, ended_at: None, ..step };
+            match action {
+                StepAction::Sleep(ms) => step.until = Some(after(*ms)),
+                StepAction::Wait { timeout_ms, prompt, is_boolean } => {
+                    step = Step {
+                        until: Some(after(*timeout_ms)),
+                        prompt: prompt.clone(),
+                        is_boolean: *is_boolean,
+                        ..step
+                    };
+                }
+                StepAction::Gather(gather) => ctx.start_subtasks(&old, &mut step, gather)?,
+                _ => {}
+            }
+        }
+        _ => {}
+    }
+    step.close_if_over(now);
+    let steps = run.steps.get_or_insert_default();
+    if stored.as_ref().is_none_or(|stored| stored.state == Answered) {
+        steps.last_number += 1;
+        step.number = steps.last_number;
+        steps.unhandled.retain(|_, failed_at| *failed_at > step.started_at);
+    }
+    if step.suspends() {
+        steps.awaited.insert(name.to_owned());
+        ctx.ask_for_approval(&old, &step)?;
+    } else {
+        steps.awaited.remove(name);
+    }
+    if stored.as_ref() != Some(&step) {
+        ctx.put_step_within_limits(&mut run, stored.as_ref(), &step)?;
+        if step.state.is_closed() || step.suspends() {
+            // The run has made progress, so its next step gets all tries. This attempt is the first of them.
+            run = Run { tries: run.tries_before.unwrap_or(0) + 1, losses: 0, snoozes: 0, snoozed_since: None, ..run };
+        }
+    }
+    ctx.update_run(&old, &run)?;
+    Ok(Reply::Step { step: Some(Box::new(step)), must_suspend: run.awaited_step().is_some() })
+}
+
+/// Handles `Answer`.
+pub(crate) fn answer(ctx: &mut ApplyContext<'_>, id: RunId, name: &str, value: &str) -> Result<Reply, HandlerError> {
+    let (old, stored, now) = (ctx.run(id)?, ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
+    let reply = Ok(Reply::Run { run: Some(id), task: id.task });
+    let refuse = |state: String, why: &str| Rejection::wrong_state(format!("step {name:?} of run {id}"), state, why);
+    let step = match stored.clone() {
+        Some(step) if step.kind != StepKind::Wait => {
+            Err(refuse(format!("a {}", step.kind), "only a wait takes an answer"))?
+        }
+        Some(step) if step.value == value => return reply,
+        Some(step) if !step.value.is_empty() => {
+            Err(refuse(format!("answered by {}", step.by), "the first answer wins"))?
+        }
+        _ if old.state.is_terminal() => Err(wrong_run_state(&old, "it takes no more answers"))?,
+        Some(step) if step.is_boolean && !matches!(value, "true" | "false") => {
+            Err(invalid_step(name, "takes only yes or no (true or false)"))?
+        }
+        _ if old.is_parent() => Err(wrong_run_state(&old, "it runs on each worker; answer its children"))?,
+        Some(step) if step.state == Open && step.until > Some(now) => Step { state: Finished, ..step },
+        Some(step) if step.state == Retrying => Step { state: Answered, ..step },
+        Some(_) => Err(refuse("timed out".into(), "it takes no more answers"))?,
+        None => {
+            // The step gets its number when the run reaches it.
+            Step {
+                name: name.to_owned(),
+                number: u64::MAX,
+                kind: StepKind::Wait,
+                state: Answered,
+                started_at: now,
+                ..Step::default()
+            }
+        }
+    };
+    let (mut run, step) =
+        (old.clone(), Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step });
+    ctx.put_step_within_limits(&mut run, stored.as_ref(), &step)?;
+    ctx.update_and_wake_run(&old, &run)?;
+    reply
+}
+
+/// Deletes the step `first` of a run, and all later steps.
+pub(crate) fn forget_from(ctx: &mut ApplyContext<'_>, id: RunId, first: &str) -> Result<(), HandlerError> {
+    let old = ctx.run(id)?;
+    let (mut run, all) = (old.clone(), Step::read_all(&ctx.staged, &old)?);
+    let start = all.iter().position(|step| step.name == first);
+    let steps = run.steps.get_or_insert_default();
+    for step in &all[start.ok_or_else(|| Rejection::not_found(format!("step {first:?} of run {id}")))?..] {
+        if steps.open.remove(&step.name) == Some(None) {
+            Err(wrong_run_state(&old, &format!("the subtasks of step {:?} go on; cancel the run first", step.name)))?;
+        }
+        steps.unhandled.remove(&step.name);
+        steps.count -= 1;
+        steps.bytes -= step.bytes();
+        ctx.delete(&Key::Step(id, &step.name));
+        (0..step.total).for_each(|index| ctx.delete(&Key::Subtask(id, &step.name, index)));
+    }
+    Ok(ctx.update_run(&old, &run)?)
+}
+
+impl ApplyContext<'_> {
+    /// Returns a run if `token` is its running attempt, and the caller may speak for that attempt. Attempt tokens are not secret.
+    fn run_of_attempt(&self, id: RunId, token: AttemptToken) -> Result<Run, HandlerError> {
+        let run = self.run(id)?;
+        let session = match run.state {
+            RunState::Running { token: current, session } if current == token && run.stopping.is_none() => session,
+            _ => Err(Rejection::StaleAttempt { run: id, token })?,
+        };
+        let session = self.last_session.read(&self.staged, Key::Session(session))?;
+        if session.is_none_or(|session| session.principal != self.caller.principal) && !self.acts_for_application(&run)
+        {
+            Err(Rejection::NotYours { run: id, token, worker: self.by.clone() })?;
+        }
+        Ok(run)
+    }
+
+    fn acts_for_application(&self, run: &Run) -> bool {
+        run.application_queue().is_some() && self.caller.check_call(Call::Enqueue, Some(&run.namespace)).is_ok()
+    }
+
+    /// Writes a step, and updates the summary in `run`. The caller must store `run`.
+    fn put_step(&mut self, run: &mut Run, old: Option<&Step>, new: &Step) {
+        let steps = run.steps.get_or_insert_default();
+        steps.count += u32::from(old.is_none());
+        steps.bytes = steps.bytes + new.bytes() - old.map_or(0, Step::bytes);
+        steps.open.remove(&new.name);
+        steps.unhandled.remove(&new.name);
+        if new.suspends() {
+            steps.open.insert(new.name.clone(), new.until);
+        } else if new.state.is_failure() && steps.unhandled.len() < OPEN_STEPS_MAX {
+            steps.unhandled.insert(new.name.clone(), self.now());
+        }
+        self.put(&Key::Step(run.id, &new.name), new);
+    }
+
+    fn put_step_within_limits(&mut self, run: &mut Run, old: Option<&Step>, new: &Step) -> Result<(), Rejection> {
+        self.put_step(run, old, new);
+        let steps = run.steps.get_or_insert_default();
+        let limit = if steps.count > STEPS_MAX {
+            format!("{STEPS_MAX} steps")
+        } else if steps.bytes > STEPS_BYTES_MAX {
+            format!("{STEPS_BYTES_MAX} bytes in its steps")
+        } else if steps.open.len().max(steps.awaited.len()) > OPEN_STEPS_MAX {
+            format!("{OPEN_STEPS_MAX} open steps")
+        } else {
+            return Ok(());
+        };
+        Err(invalid_step(&new.name, format!("a run has at most {limit}; move a part of the work into subtasks")))
+    }
+
+    fn listed_step(&self, run: RunId, name: &str) -> Result<Step, StorageFault> {
+        let missing = || StorageFault::Inconsistent(format!("step {name:?} of run {run} has no record"));
+        self.get(&Key::Step(run, name))?.ok_or_else(missing)
+    }
+
+    /// Stores a run, and ends its suspension if a step that it awaits has closed.
+    fn update_and_wake_run(&mut self, old: &Run, run: &Run) -> Result<(), StorageFault> {
+        self.update_run(old, run)?;
+        if run.is_suspended() && run.awaited_step().is_some_and(|(at, _)| at == Timestamp::MIN) {
+            self.wake_run(run)?;
+        }
+        Ok(())
+    }
+
+    /// Closes the sleeps and waits of a run whose time is over. Returns the run as it is stored.
+    pub(crate) fn close_due_steps(&mut self, old: &Run) -> Result<Run, StorageFault> {
+        let (mut run, now) = (old.clone(), self.now());
+        let Some(steps) = &old.steps else { return Ok(run) };
+        for (name, _) in steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now)) {
+            let stored = self.listed_step(old.id, name)?;
+            let mut step = stored.clone();
+            step.close_if_over(now);
+            self.put_step(&mut run, Some(&stored), &step);
+        }
+        self.update_run(old, &run).map(|()| run)
+    }
+
+    /// Opens a problem for a wait that has a prompt.
+    fn ask_for_approval(&mut self, run: &Run, step: &Step) -> Result<(), StorageFault> {
+        let id = ProblemId::for_approval(run, &step.name);
+        match step.until.filter(|_| !step.prompt.is_empty()) {
+            Some(until) if Problem::read(&self.staged, &id)?.is_none() && self.has_room_for_problem(&id)? => {
+                let incident = Incident::Asks {
+                    step: step.name.clone(),
+                    prompt: step.prompt.clone(),
+                    key: run.call_key().map(str::to_owned),
+                    until,
+                };
+                let report = Report::for_run(&self.staged, run, incident)?;
+                self.open_problem(id, |_| report)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Updates the records that depend on a run's steps, after the run was written or deleted.
+    pub(crate) fn track_steps(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+        let Some((old, steps)) = old.and_then(|old| Some((old, old.steps.as_ref()?))) else { return Ok(()) };
+        let live = new.filter(|new| !new.state.is_terminal()).and_then(|new| new.steps.as_ref());
+        for name in steps.open.keys().filter(|name| live.is_none_or(|live| !live.open.contains_key(*name))) {
+            let Step { by, value, .. } = self.get(&Key::Step(old.id, name))?.unwrap_or_default();
+            let ending = Incident::Answered { run: old.id, by, is_no: value == "false" };
+            self.close_problem(&ProblemId::for_approval(old, name), ending)?;
+        }
+        if let Some(retried) = live.filter(|_| old.state.is_terminal()) {
+            for name in retried.unhandled.keys() {
+                self.put(&Key::Step(old.id, name), &Step { state: Retrying, ..self.listed_step(old.id, name)? });
+            }
+        }
+        if new.is_none() { self.delete_steps(old.id) } else { Ok(()) }
+    }
+
+    pub(crate) fn delete_steps(&mut self, run: RunId) -> Result<(), StorageFault> {
+        for (from, to) in [keys::Step::with(run).all(), keys::Subtask::with(run).all()] {
+            let records = self.staged.scan(Table::Steps, &from, &to, RECORDS_DELETED_SINGLY_MAX + 1)?;
+            if records.len() > RECORDS_DELETED_SINGLY_MAX {
+                self.staged.delete_range(Table::Steps, from, to);
+            } else {
+                records.into_iter().for_each(|(key, _)| self.staged.delete(Table::Steps, key));
+            }
+        }
+        Ok(())
+    }
+}

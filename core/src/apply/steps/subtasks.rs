@@ -1,0 +1,210 @@
+//! Starts, counts and cancels the subtasks of a gather.
+
+use crate::access::denied_error;
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::jobs::enqueue::enqueue;
+use crate::apply::runs::retry::retry;
+use crate::apply::runs::{InitialRunState, NewRun};
+use crate::command::LeaderHint;
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::limits::{LIVE_RUNS_MAX, STEPS_BYTES_MAX};
+use crate::run::queue::NODE_QUEUE;
+use crate::run::reason::StopReason;
+use crate::run::steps::SubtaskOutcome::{Failed, Finished, Open, TooLarge};
+use crate::run::steps::{Gather, SUBTASK_LABEL, Step, StepState, Subtask, SubtaskLink, SubtaskOutcome};
+use crate::run::{Run, RunOrigin};
+use crate::tables::{Key, View};
+use crate::task::{OverlapPolicy, TaskState, TaskStatus};
+
+/// Number of levels in which a new subtask looks for a run of its own task, which it would wait for forever.
+const CHECKED_ANCESTORS_MAX: usize = 8;
+
+impl ApplyContext<'_> {
+    /// Starts the subtasks of a new step, or the failed subtasks of a step that is retried. The caller must store `step`.
+    pub(super) fn start_subtasks(
+        &mut self,
+        parent: &Run,
+        step: &mut Step,
+        gather: &Gather,
+    ) -> Result<(), HandlerError> {
+        self.require_entry_capacity()?;
+        let mut earlier = step.read_subtasks(&self.staged, parent.id)?.into_iter();
+        let (mut started, mut indexes, mut calls) = (Vec::new(), Vec::new(), Vec::new());
+        step.total = gather.subtasks.len() as u32;
+        for (index, new) in (0..).zip(&gather.subtasks) {
+            if let Some(old) = earlier.next() {
+                step.count(&old.outcome, -1);
+                if let Some(subtask) = self.revive_subtask(old)? {
+                    step.count(&subtask.outcome, 1);
+                    self.put(&Key::Subtask(parent.id, &step.name, index), &subtask);
+                    continue;
+                }
+            }
+            self.check_subtask_allowed(parent, &new.call.job)?;
+            if let Some(params) = &new.params {
+                started.push((index, self.start_manual_subtask(parent, &new.call.job, params)?));
+            } else {
+                indexes.push(index);
+                calls.push(new.call.clone());
+            }
+        }
+        let calls = enqueue(self, &parent.namespace, &calls, &gather.new_jobs, gather.default_quota)?;
+        for (index, id) in started.into_iter().chain(indexes.into_iter().zip(calls)) {
+            let link = SubtaskLink { parent: parent.id, step: step.name.clone(), index };
+            // No index depends on the link, so the record can be written alone.
+            self.put(&Key::Run(id), &Run { subtask: Some(Box::new(link)), ..self.listed_run(id)? });
+            self.put(&Key::Subtask(parent.id, &step.name, index), &Subtask { run: id, outcome: Open });
+        }
+        Ok(())
+    }
+
+    /// Retries a subtask that has failed, unless someone else has done so. Returns `None` if a new run must replace the subtask.
+    fn revive_subtask(&mut self, old: Subtask) -> Result<Option<Subtask>, HandlerError> {
+        let run = match old.outcome {
+            Finished(_) => return Ok(Some(old)),
+            TooLarge => None,
+            _ => self.find_run(old.run)?,
+        };
+        let outcome = match SubtaskOutcome::of(run.as_ref()) {
+            Open if run.is_some_and(|run| run.stopping.is_some()) => {
+                Err(Rejection::overloaded(format!("subtask {} is still stopping", old.run), 1000))?
+            }
+            outcome @ (Open | Finished(_)) => outcome,
+            Failed(_) if self.status(old.run.task)?.state != TaskState::Terminated => {
+                retry(self, old.run).map(|_| Open)?
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some(Subtask { outcome, run: old.run }))
+    }
+
+    /// Checks that `parent` may start the task `name`. Without this check, the token of any worker could start any task.
+    fn check_subtask_allowed(&self, parent: &Run, name: &str) -> Result<(), HandlerError> {
+        if self.acts_for_application(parent) {
+            return Ok(());
+        }
+        let own = self.task(parent.id.task)?.spec.name.unwrap_or_else(|| parent.id.task.to_string());
+        let task =
+            self.resolve_task_ref(&TaskRef::Name { namespace: parent.namespace.clone(), name: name.to_owned() })?;
+        let label = Key::Label(&parent.namespace, SUBTASK_LABEL, &own, task);
+        match self.staged.get(label.table(), &label.encode())? {
+            Some(_) => Ok(()),
+            None => Err(denied_error(format!(
+                "{own} may not start task {name:?}; give that task the label {SUBTASK_LABEL}={own}"
+            )))?,
+        }
+    }
+
+    /// Places a subtask that is not a call. Unless its task allows overlaps, it waits for earlier runs. It is never skipped.
+    pub(crate) fn place_subtask(
+        &self,
+        parent: RunId,
+        id: TaskId,
+        status: &TaskStatus,
+    ) -> Result<InitialRunState, HandlerError> {
+        let origin = RunOrigin::Manual(None);
+        if status.queue.as_deref() == Some(NODE_QUEUE) {
+            Err(denied_error(format!("task {id} belongs to the cluster itself, and cannot be a subtask")))?;
+        } else if status.state == TaskState::Spooled || status.count_unfinished_runs(&origin) >= LIVE_RUNS_MAX {
+            Err(Rejection::overloaded(format!("task {id} cannot take more runs now"), 5000))?;
+        }
+        let mut next = Some(parent).filter(|_| status.policy.overlap != OverlapPolicy::Allow);
+        for _ in 0..CHECKED_ANCESTORS_MAX {
+            let Some(ancestor) = next else { break };
+            if ancestor.task == id {
+                Err(Rejection::invalid(
+                    "calls",
+                    format!("task {id} would wait for itself; set its overlap policy to allow"),
+                ))?;
+            }
+            next = self.find_run(ancestor)?.and_then(|run| run.parent().or(run.subtask.map(|link| link.parent)));
+        }
+        Ok(self.place_run(id, status, &origin)?)
+    }
+
+    /// Creates a run of a task that is not a job.
+    fn start_manual_subtask(
+        &mut self,
+        parent: &Run,
+        name: &str,
+        params: &[(String, String)],
+    ) -> Result<RunId, HandlerError> {
+        let id =
+            self.resolve_task_ref(&TaskRef::Name { namespace: parent.namespace.clone(), name: name.to_owned() })?;
+        let (old, origin) = (self.status(id)?, RunOrigin::Manual(None));
+        let (mut status, place) = (old.clone(), self.place_subtask(parent.id, id, &old)?);
+        let new = NewRun { origin, scheduled_at: self.now(), params: params.to_vec(), inputs: Vec::new() };
+        let run = self.create_run(id, &mut status, new, place)?;
+        self.update_task_state(&mut status, None);
+        self.update_status(id, &old, &status)?;
+        Ok(run)
+    }
+
+    /// Remembers that a subtask has ended, or runs again. [`Self::count_subtasks`] follows after the command, when no handler holds a
+    /// changed status any more.
+    pub(crate) fn note_change_of_subtask(&mut self, old: Option<&Run>, new: Option<&Run>) {
+        if let Some(old) = old
+            && let Some(link) = &old.subtask
+            && old.state.is_terminal() != new.is_none_or(|new| new.state.is_terminal())
+        {
+            self.subtask_changes.push(((**link).clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
+        }
+    }
+
+    /// Copies the collected outcomes of subtasks to their steps, and closes the steps whose last subtask has ended.
+    pub(crate) fn count_subtasks(&mut self) -> Result<(), StorageFault> {
+        let changes = std::mem::take(&mut self.subtask_changes);
+        for of_step in changes.chunk_by(|(a, _), (b, _)| (a.parent, &a.step) == (b.parent, &b.step)) {
+            let SubtaskLink { parent, step: name, .. } = &of_step[0].0;
+            let Some(stored) = self.get(&Key::Step(*parent, name))?.filter(|step: &Step| !step.state.is_closed())
+            else {
+                continue;
+            };
+            let old = self.listed_run(*parent)?;
+            let (mut run, mut step) = (old.clone(), stored.clone());
+            let room = STEPS_BYTES_MAX.saturating_sub(old.steps.as_ref().map_or(0, |steps| steps.bytes)) + step.bytes();
+            for (link, mut new) in of_step.iter().cloned() {
+                let key = Key::Subtask(*parent, name, link.index);
+                // After a retry, another run may have taken this place.
+                let Some(before) = self.get(&key)?.filter(|before: &Subtask| before.run == new.run) else { continue };
+                if matches!(&new.outcome, Finished(result) if step.bytes() + result.len() as u64 > room) {
+                    new.outcome = TooLarge;
+                }
+                step.count(&before.outcome, -1);
+                step.count(&new.outcome, 1);
+                self.put(&key, &new);
+            }
+            step.close_if_over(self.now());
+            self.put_step(&mut run, Some(&stored), &step);
+            self.update_and_wake_run(&old, &run)?;
+        }
+        Ok(())
+    }
+
+    /// Cancels the subtasks of one step of a run that has ended. A retry of the run revives them.
+    pub(crate) fn cancel_subtasks(&mut self, old: &Run, name: &str) -> Result<(), HandlerError> {
+        // If work is left, the run keeps its entry in the waiting queue, which the ticker has already passed.
+        self.emit_effect(LeaderHint::Due { priority: old.policy.priority, at: old.ended_at.unwrap_or_default() });
+        let step = self.listed_step(old.id, name)?;
+        // Go backwards. Otherwise each cancelled subtask would hand its place to the subtask that is cancelled next.
+        for subtask in step.read_subtasks(&self.staged, old.id)?.iter().rev().filter(|subtask| subtask.outcome == Open)
+        {
+            if self.is_command_change_limit_reached() {
+                return Ok(());
+            }
+            let goes_on = |run: &Run| !run.state.is_terminal() && (run.stopping.is_none() || run.state.is_lost());
+            if let Some(run) = self.find_run(subtask.run)?.filter(goes_on) {
+                self.change_status(run.id.task, |ctx, status| ctx.stop_run(status, &run, StopReason::ParentEnded))?;
+            }
+        }
+        // The end of a subtask can let retention delete other runs of its task.
+        let Some(mut run) = self.find_run(old.id)? else { return Ok(()) };
+        self.put_step(
+            &mut run,
+            Some(&step),
+            &Step { state: StepState::Retrying, ended_at: old.ended_at, ..step.clone() },
+        );
+        Ok(self.update_run(old, &run)?)
+    }
+}

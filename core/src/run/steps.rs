@@ -1,0 +1,310 @@
+//! Steps. A step is a named value of a run that is written once: by the job, by time, by an answer, or by *subtasks*.
+//!
+//! An attempt that meets an open step ends with a snooze, and its run is *suspended*: it is delayed, and holds no slot. When the step
+//! closes, the next attempt starts from the top, and closed steps give their values at once. Steps are matched by name and not by position,
+//! so a run can continue with new code.
+
+use crate::error::{Rejection, StorageFault};
+use crate::ids::RunId;
+use crate::jobs::NewCall;
+use crate::limits::{STEP_OVERHEAD_BYTES, SUBTASK_ERROR_BYTES_MAX};
+use crate::run::reason::{RequeueReason, RunReason};
+use crate::run::{Run, RunState, WaitReason};
+use crate::tables::{View, keys};
+use crate::task::{Policy, TaskSpec};
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Label by which a task or job allows the runs of the named task to start it as a subtask. Applications need no such permission.
+pub const SUBTASK_LABEL: &str = "subtask-of";
+
+/// The record of a step.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Step {
+    /// Name, unique in the run.
+    pub name: String,
+    /// Orders the steps of a run by the time at which the run reached them.
+    pub number: u64,
+    /// What closes the step.
+    pub kind: StepKind,
+    /// State.
+    pub state: StepState,
+    /// The value or the answer, as the JSON text that was sent.
+    pub value: String,
+    /// Message of the last failure.
+    pub error: String,
+    /// Name of the caller that has answered.
+    pub by: String,
+    /// The question that a wait asks of people.
+    pub prompt: String,
+    /// Whether a wait takes only the answers `true` and `false`.
+    pub is_boolean: bool,
+    /// Start of the step's last try.
+    pub started_at: Timestamp,
+    /// End of that try.
+    pub ended_at: Option<Timestamp>,
+    /// End of a sleep, or timeout of a wait.
+    pub until: Option<Timestamp>,
+    /// Number of subtasks.
+    pub total: u32,
+    /// Number of subtasks that have ended.
+    pub ended: u32,
+    /// Number of ended subtasks that have failed.
+    pub failed: u32,
+    /// Total size of the subtasks' results.
+    pub result_bytes: u64,
+}
+
+/// What closes a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub enum StepKind {
+    /// The job, with the value of its code.
+    #[default]
+    Run,
+    /// Time.
+    Sleep,
+    /// An answer, or the timeout.
+    Wait,
+    /// The end of the last subtask.
+    Gather,
+}
+
+/// State of a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum StepState {
+    /// The step has begun.
+    #[default]
+    Open,
+    /// The step has failed, and the next attempt that reaches it repeats it.
+    Retrying,
+    /// The answer has come before the run has reached the wait.
+    Answered,
+    /// The step has its value.
+    Finished,
+    /// The step has failed with no try left, or one of its subtasks has.
+    Failed,
+    /// No answer has come in time.
+    TimedOut,
+}
+
+/// What an attempt asks of a step.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the comment of a variant describes its fields")]
+pub enum StepAction {
+    /// The attempt is about to run the step's code.
+    Start,
+    /// The code has returned `value` after `ran_ms`.
+    Finish { value: String, ran_ms: u64 },
+    /// The code has failed. If `retry` is `None`, the step is repeated if the run has a try left.
+    Fail { error: String, ran_ms: u64, retry: Option<bool> },
+    /// Sleeps for this many milliseconds.
+    Sleep(u64),
+    /// Waits for an answer. A `prompt` that is not empty opens a problem.
+    Wait { timeout_ms: u64, prompt: String, is_boolean: bool },
+    /// Starts subtasks, and waits for all of them.
+    Gather(Gather),
+}
+
+/// The subtasks that a step asks for.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Gather {
+    /// The subtasks, in the order of their results.
+    pub subtasks: Vec<NewSubtask>,
+    /// As in [`crate::Command::Enqueue`].
+    pub new_jobs: Vec<(TaskSpec, Policy)>,
+    /// As in [`crate::Command::Enqueue`].
+    pub default_quota: u64,
+}
+
+/// A subtask as it is requested.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct NewSubtask {
+    /// A call without a key.
+    pub call: NewCall,
+    /// Set if the call names a task that is not a job. That task gets a manual run with these parameters.
+    pub params: Option<Vec<(String, String)>>,
+}
+
+/// The record in which a step keeps the outcome of a subtask, because retention may delete the subtask first.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Subtask {
+    /// Its run.
+    pub run: RunId,
+    /// Its outcome.
+    pub outcome: SubtaskOutcome,
+}
+
+/// The outcome of a subtask. All but the first two are failures.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SubtaskOutcome {
+    /// The run has not ended, or is LOST.
+    Open,
+    /// The run has finished with this result.
+    Finished(String),
+    /// The run has failed or was cancelled. The text is the beginning of its worker's message, or else its reason code.
+    Failed(String),
+    /// The run has finished, but the step cannot store its result.
+    TooLarge,
+    /// Retention has deleted the run while it was LOST.
+    Deleted,
+}
+
+/// The place of a subtask in the step that has started it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SubtaskLink {
+    /// The run that has the step.
+    pub parent: RunId,
+    /// Name of the step.
+    pub step: String,
+    /// Position among the step's subtasks, from 0.
+    pub index: u32,
+}
+
+/// What a run's record knows about its steps, so that no command has to read all of them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RunSteps {
+    /// Number of steps.
+    pub count: u32,
+    /// Highest [`Step::number`] so far.
+    pub last_number: u64,
+    /// Sum of [`Step::bytes`].
+    pub bytes: u64,
+    /// The open sleeps and waits with their deadlines, and the open gathers without one.
+    pub open: BTreeMap<String, Option<Timestamp>>,
+    /// The steps that were open when the newest attempt last asked for them.
+    pub awaited: BTreeSet<String>,
+    /// The steps that a retry repeats, with their ends. They have failed or timed out, and no step has begun since. If one had, the job
+    /// would have handled the failure.
+    pub unhandled: BTreeMap<String, Timestamp>,
+}
+
+impl StepState {
+    /// Whether all attempts get the same outcome from the step.
+    pub fn is_closed(self) -> bool {
+        self == Self::Finished || self.is_failure()
+    }
+
+    pub(crate) fn is_failure(self) -> bool {
+        matches!(self, Self::Failed | Self::TimedOut)
+    }
+}
+
+impl StepAction {
+    pub(crate) fn kind(&self) -> StepKind {
+        match self {
+            Self::Start | Self::Finish { .. } | Self::Fail { .. } => StepKind::Run,
+            Self::Sleep(_) => StepKind::Sleep,
+            Self::Wait { .. } => StepKind::Wait,
+            Self::Gather(_) => StepKind::Gather,
+        }
+    }
+}
+
+impl Step {
+    /// Reads all steps of a run, in order.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read_all(view: &impl View, run: &Run) -> Result<Vec<Self>, StorageFault> {
+        let Some(summary) = &run.steps else { return Ok(Vec::new()) };
+        let mut steps: Vec<Self> = keys::Step::with(run.id).values(view, summary.count as usize)?;
+        steps.sort_by_key(|step| step.number);
+        Ok(steps)
+    }
+
+    /// Reads the subtasks of this step of `run`, in order.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read_subtasks(&self, view: &impl View, run: RunId) -> Result<Vec<Subtask>, StorageFault> {
+        match self.total {
+            0 => Ok(Vec::new()),
+            total => keys::Subtask::with(run).with(&self.name).values(view, total as usize),
+        }
+    }
+
+    /// Returns the size that the step and its subtasks count against [`crate::limits::STEPS_BYTES_MAX`].
+    pub fn bytes(&self) -> u64 {
+        let texts = [&self.name, &self.value, &self.error, &self.by, &self.prompt].map(String::len);
+        STEP_OVERHEAD_BYTES * u64::from(1 + self.total) + self.result_bytes + texts.iter().sum::<usize>() as u64
+    }
+
+    /// Whether an attempt that needs the step must suspend.
+    pub(crate) fn suspends(&self) -> bool {
+        self.state == StepState::Open && self.kind != StepKind::Run
+    }
+
+    /// Closes the step if its time is over, or if its last subtask has ended.
+    pub(crate) fn close_if_over(&mut self, now: Timestamp) {
+        if self.suspends() && self.until.map_or(self.ended == self.total, |until| until <= now) {
+            self.ended_at = self.until.or(Some(now));
+            self.state = match self.kind {
+                StepKind::Wait => StepState::TimedOut,
+                _ if self.failed > 0 => StepState::Failed,
+                _ => StepState::Finished,
+            };
+        }
+    }
+
+    /// Adds an outcome to the counters if `change` is 1, and subtracts it if `change` is -1.
+    pub(crate) fn count(&mut self, outcome: &SubtaskOutcome, change: i32) {
+        match outcome {
+            SubtaskOutcome::Open => return,
+            SubtaskOutcome::Finished(result) => {
+                self.result_bytes = self.result_bytes.saturating_add_signed(i64::from(change) * result.len() as i64);
+            }
+            _ => self.failed = self.failed.saturating_add_signed(change),
+        }
+        self.ended = self.ended.saturating_add_signed(change);
+    }
+}
+
+impl SubtaskOutcome {
+    /// Returns the outcome that a run has now. `None` stands for a deleted run.
+    pub(crate) fn of(run: Option<&Run>) -> Self {
+        let Some(run) = run else { return Self::Deleted };
+        match run.state {
+            RunState::Finished if run.call.as_ref().is_some_and(|call| call.has_large_result) => Self::TooLarge,
+            RunState::Finished => Self::Finished(String::from_utf8_lossy(&run.result).into_owned()),
+            RunState::Failed | RunState::Terminated => {
+                let error = run.reason.reported_message().unwrap_or((&run.reason).into());
+                Self::Failed(error[..error.floor_char_boundary(SUBTASK_ERROR_BYTES_MAX)].to_owned())
+            }
+            _ => Self::Open,
+        }
+    }
+}
+
+impl Run {
+    /// Whether the run waits for a step.
+    pub fn is_suspended(&self) -> bool {
+        matches!(self.state, RunState::Pending(WaitReason::Delayed { .. }))
+            && matches!(self.reason, RunReason::Requeued(RequeueReason::Suspended(_)))
+    }
+
+    /// Returns the time from which a waiting run counts as late. That is its due time, or the end of its suspension.
+    pub fn due_since(&self) -> Timestamp {
+        if let RunReason::Requeued(RequeueReason::Woken(at)) = self.reason { at } else { self.scheduled_at }
+    }
+
+    /// Returns the awaited step that wakes the run first, and when it does so: at [`Timestamp::MIN`] if the step has closed, and at
+    /// [`Timestamp::MAX`] if it has no deadline.
+    pub fn awaited_step(&self) -> Option<(Timestamp, &String)> {
+        let steps = self.steps.as_ref()?;
+        let wakes_at = |name| steps.open.get(name).map_or(Timestamp::MIN, |until| until.unwrap_or(Timestamp::MAX));
+        steps.awaited.iter().map(|name| (wakes_at(name), name)).min()
+    }
+
+    /// Returns a gather whose subtasks must be cancelled, because the run has ended.
+    pub(crate) fn abandoned_gather(&self) -> Option<&String> {
+        let steps = self.steps.as_ref().filter(|_| self.state.is_terminal())?;
+        steps.open.iter().find_map(|(name, until)| until.is_none().then_some(name))
+    }
+}
+
+/// Returns the error for a request that a step cannot accept.
+pub fn invalid_step(name: &str, problem: impl Into<String>) -> Rejection {
+    Rejection::invalid(format!("step {name:?}"), problem)
+}
