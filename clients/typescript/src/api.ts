@@ -9,6 +9,7 @@ type Json<Body> = Body extends { content: { "application/json": infer Document }
 export type Problem = Schemas["Problem"];
 export type TaskDocument = Schemas["TaskDocument"];
 export type RunDetails = Schemas["RunDetails"];
+export type Step = Schemas["StepView"];
 export type EnqueuedCalls = Schemas["EnqueuedCalls"];
 export type AppAnswer = Json<paths["/apps/{app}/tasks"]["put"]["responses"][200]>;
 export type PollRequest = Json<Poll["requestBody"]>;

@@ -126,7 +126,7 @@ export class App {
 
   /** Starts a worker in this process. Define all jobs first. */
   work(options: WorkerOptions = {}): Worker {
-    return new Worker(this, this.#cluster().options, options);
+    return new Worker(this, this.#cluster(), options);
   }
 
   /**

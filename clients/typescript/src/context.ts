@@ -1,4 +1,6 @@
 import type { Assignment } from "./api.js";
+import type { AnyJob } from "./job.js";
+import { type StepHost, Steps } from "./steps.js";
 
 /** The second argument of a handler. */
 export interface Context {
@@ -21,6 +23,8 @@ export interface Context {
   readonly scheduledAt: Date;
   /** The complete assignment that the node sent, including `traceparent`, `params` and `inputs`. */
   readonly assignment: Assignment;
+  /** Stores the handler's progress, sleeps, and waits for answers and subtasks. A hook around an attempt cannot use it. */
+  readonly steps: Steps;
   /** Reports progress, from 0 to 100. */
   readonly progress: (percent: number, message?: string) => void;
 }
@@ -30,11 +34,37 @@ export class AttemptContext implements Context {
   // The controller is created on first use, because creating it costs more than all the other work of running an empty job.
   #controller: AbortController | undefined;
   hasReadSignal = false;
+  /** Makes `supervise` stop waiting for the handler. */
+  interrupt!: (cause: unknown) => void;
+  #job: AnyJob | undefined;
+  #steps: Steps | undefined;
 
   constructor(
     readonly assignment: Assignment,
     readonly progress: Context["progress"],
+    readonly host: StepHost,
   ) {}
+
+  get steps(): Steps {
+    if (!this.#job) throw new TypeError("only a handler can use steps");
+    return (this.#steps ??= new Steps(this, this.#job));
+  }
+
+  /** Runs a handler until it ends or one of its steps ends the attempt, and then waits for the running steps. */
+  async supervise(job: AnyJob, handler: () => unknown): Promise<unknown> {
+    this.#job = job;
+    try {
+      return await new Promise((resolve, reject) => {
+        this.interrupt = reject;
+        Promise.resolve(handler()).then(resolve, reject);
+      });
+    } catch (error) {
+      this.#steps?.halt(error);
+      throw error;
+    } finally {
+      if (this.#steps) await this.#steps.close();
+    }
+  }
 
   get signal(): AbortSignal {
     this.hasReadSignal = true;
@@ -66,6 +96,9 @@ export class AttemptContext implements Context {
   }
 
   abort(reason: unknown): void {
+    // The worker ends a stopped attempt whose promise has become garbage. From now on, only the handler may keep that promise alive.
+    const interrupt = this.interrupt && new WeakRef(this.interrupt);
+    if (!this.#controller?.signal.aborted) this.interrupt = (cause) => interrupt?.deref()?.(cause);
     (this.#controller ??= new AbortController()).abort(reason);
   }
 }

@@ -12,6 +12,24 @@ export class SchedError extends Error {
 /** A handler throws this to fail its run without a retry. */
 export class GiveUp extends SchedError {}
 
+/**
+ * A step has failed for good. Unless the handler catches this, the run fails. It has no `cause`, because later attempts must see the same
+ * error. For a gather, `results` and `errors` are in the order of the calls, and each call has `null` in one of them.
+ */
+export class StepFailed extends GiveUp {
+  constructor(
+    readonly step: string,
+    reason: unknown,
+    readonly results: unknown[] = [],
+    readonly errors: (string | null)[] = [],
+  ) {
+    super(`step "${step}" has failed: ${reason}`);
+  }
+}
+
+/** A wait without a default has got no answer in time. Unless the handler catches this, the run fails. */
+export class StepTimeout extends GiveUp {}
+
 /** A handler throws this to run again later. The current attempt does not count against the job's limit on tries. */
 export class Snooze extends SchedError {
   readonly delayMs: number;

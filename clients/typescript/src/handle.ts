@@ -24,6 +24,8 @@ export interface Handle<Result> {
   result(options?: { timeout?: Duration }): Promise<Result>;
   /** Returns the call's state and progress, without waiting. */
   status(): Promise<Status>;
+  /** Answers the call's `steps.wait` with this name. An early answer is kept. A late or conflicting answer throws `Refused`. */
+  answer(name: string, value: unknown): Promise<void>;
   /**
    * Cancels the call. A waiting call never starts, and a running handler has its `signal` aborted. A call that has already ended keeps its
    * result.

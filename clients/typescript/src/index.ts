@@ -8,5 +8,6 @@ export { useOpenTelemetry, useSentry } from "./integrations.js";
 export type { Call, EnqueueOptions, Handler, Job, JobOptions } from "./job.js";
 export type { components, paths } from "./openapi.js";
 export type { Outbox } from "./outbox.js";
+export type { Steps } from "./steps.js";
 export type { Schema } from "./values.js";
 export type { Worker, WorkerOptions } from "./worker/worker.js";

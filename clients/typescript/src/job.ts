@@ -1,11 +1,11 @@
 import type { TaskDocument } from "./api.js";
-import type { Context } from "./context.js";
+import type { AttemptContext, Context } from "./context.js";
 import { type Duration, notNegative, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored, Retry } from "./errors.js";
 import type { Handle } from "./handle.js";
 import { around, type Headers, type Hooks, TRACE_HEADERS } from "./hooks.js";
 import { checkOptions } from "./options.js";
-import { decode, encode, type Schema, UnfitArguments } from "./values.js";
+import { decode, encode, encodeValue, type Schema, UnfitArguments } from "./values.js";
 
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
@@ -73,9 +73,9 @@ export interface EnqueueOptions {
   key?: string;
   /**
    * What to do if a call with the same key is already waiting. `"keep"` (the default) leaves the waiting call unchanged. `"replace"` gives
-   * the waiting call the new argument and start time.
+   * the waiting call the new argument and start time. `"join"` is like `"keep"`, but a call that has started also counts.
    */
-  ifExists?: "keep" | "replace";
+  ifExists?: "keep" | "replace" | "join";
   /** With `"replace"`: the longest time by which further calls can postpone the waiting call. The default is ten times `delay`. */
   maxWait?: Duration;
 }
@@ -104,6 +104,7 @@ export interface Backend {
   send(calls: string[]): Promise<string[]>;
   handle(job: AnyJob, id: string): Handle<unknown>;
   find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined>;
+  answer(job: AnyJob, key: string | undefined, body: string): Promise<unknown>;
   /** Creates or replaces the task with this name. Without a document, dequeues the task if it exists. */
   putTask(name: string, task?: TaskDocument): Promise<void>;
 }
@@ -157,8 +158,8 @@ export class Job<Args, Result> {
     return this.#send(all, await Promise.all(all.map((args, index) => this.encodeArgs(args, `[${index}]`))), options);
   }
 
-  /** Returns a call without enqueuing it, for an outbox or a schedule. Those check its argument. */
-  prepare(args: Args, options: EnqueueOptions = {}): Call {
+  /** Returns a call without enqueuing it, for an outbox, a schedule or `steps.gather`. Those check its argument. */
+  prepare(args: Args, options: EnqueueOptions = {}): Call<Result> {
     this.#checkCallOptions(options, CALL_OPTIONS);
     return new Call(this.#app, this, args, options);
   }
@@ -173,9 +174,15 @@ export class Job<Args, Result> {
     return this.#app.backend.find(this, key) as Promise<Handle<Result> | undefined>;
   }
 
+  /** Like `handle.answer`, for the unfinished call with this key. Without a key, it answers the job's oldest periodic run. */
+  async answer(name: string, value: unknown, options: { key?: string } = {}): Promise<void> {
+    this.#checkCallOptions(options, ["key"]);
+    await this.#app.backend.answer(this, options.key, await encodeValue(JSON.stringify({ name }), value));
+  }
+
   async #send(list: Args[], encoded: (string | undefined)[], options: EnqueueOptions): Promise<Handle<Result>[]> {
     const calls = list.map((args) => ({ job: this, args }));
-    return (await this.#app.hooks.send(calls, (headers) => this.#app.backend.enqueue(this, encoded, options, headers))) as Handle<Result>[];
+    return (await this.hooks.send(calls, (headers) => this.#app.backend.enqueue(this, encoded, options, headers))) as Handle<Result>[];
   }
 
   #checkCallOptions(options: EnqueueOptions, known: readonly (keyof EnqueueOptions)[]): void {
@@ -196,6 +203,11 @@ export class Job<Args, Result> {
   }
 
   /** @internal */
+  get hooks(): Hooks {
+    return this.#app.hooks;
+  }
+
+  /** @internal */
   encodeArgs(args: unknown, position = ""): Promise<string | undefined> {
     return encode(`${this.name}: args${position}`, args, this.options.args);
   }
@@ -208,11 +220,11 @@ export class Job<Args, Result> {
   }
 
   /** @internal Runs the handler, and returns its result as JSON. */
-  async execute(received: unknown, context: Context): Promise<string | undefined> {
+  async execute(received: unknown, context: AttemptContext): Promise<string | undefined> {
     const { name, options, handler } = this;
     if (!handler) throw new GiveUp(`${name} has no handler in this program`);
     const args = options.args ? await decode(`${name}: args`, received, options.args).catch(markUnfit) : received;
-    const result = await around(this.#app.hooks.attempt, [context], () => handler(args as never, context));
+    const result = await around(this.hooks.attempt, [context], () => context.supervise(this, () => handler(args as never, context)));
     if (result === undefined && !options.result) return undefined;
     try {
       return await encode(`${name}: result`, result, options.result);
@@ -251,13 +263,13 @@ export class Job<Args, Result> {
 }
 
 /** A call that is not enqueued yet. Use `job.prepare` to create one. */
-export class Call {
+export class Call<Result = unknown> {
   readonly #app: JobOwner;
 
   /** @internal */
   constructor(
     app: JobOwner,
-    readonly job: AnyJob,
+    readonly job: Job<never, Result>,
     readonly args: unknown,
     readonly options: EnqueueOptions,
   ) {

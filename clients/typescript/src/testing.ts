@@ -12,7 +12,7 @@ import { readAdminToken } from "./cluster/credentials.js";
 import { AttemptContext, type Context } from "./context.js";
 import { JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
 import type { Handle, Status } from "./handle.js";
-import type { AnyJob, Backend, EnqueueOptions, Job } from "./job.js";
+import type { AnyJob, Backend, Call, EnqueueOptions, Job } from "./job.js";
 
 /** Enough for a node to start on a busy machine. */
 const START_MS = 30_000;
@@ -23,21 +23,17 @@ export type RunOptions = Partial<Pick<Context, "run" | "headers" | "tryNumber" |
 
 /** Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a cluster. Throws what the handler throws. */
 export async function runJob<Args, Result>(job: Job<Args, Result>, args: NoInfer<Args>, options: RunOptions = {}): Promise<Result> {
-  return (await runAttempt(job, await job.encodeArgs(args), options)) as Result;
-}
-
-async function runAttempt(job: AnyJob, args: string | undefined, options: RunOptions): Promise<unknown> {
-  const { run = "1:1", tryNumber = 1, attemptNumber = tryNumber, scheduledAt = new Date(), signal, progress = () => {} } = options;
-  const numbers = { try_number: tryNumber, attempt_number: attemptNumber, scheduled_at_ms: scheduledAt.getTime() };
-  const names = { attempt: `${run}@1.0`, run, namespace: "default", name: job.taskName, queue: job.queue };
-  const context = new AttemptContext({ ...names, ...numbers, headers: options.headers }, progress);
-  if (signal) Object.defineProperty(context, "signal", { value: signal });
-  return job.decodeResult(JSON.parse((await job.execute(args && JSON.parse(args), context)) ?? "null"));
+  const call = new FakeCall(options.run ?? "1:1", job, await job.encodeArgs(args), {}, options.headers);
+  return (await call.runAttempt(options)) as Result;
 }
 
 class FakeCall implements Handle<unknown> {
   state: Status["state"] = "PENDING";
   #result: Promise<unknown> | undefined;
+  #resultJson: string | undefined;
+  #tryNumber = 1;
+  readonly #steps: object[] = [];
+  readonly #answers = new Map<string, string>();
 
   constructor(
     readonly id: string,
@@ -63,19 +59,58 @@ class FakeCall implements Handle<unknown> {
     if (this.isWaiting) this.state = "TERMINATED";
   }
 
+  async answer(name: string, value: unknown): Promise<void> {
+    if (!this.#answers.has(name)) this.#answers.set(name, JSON.stringify(value));
+  }
+
+  async runAttempt(options: RunOptions): Promise<unknown> {
+    const { id: run, job, args, headers } = this;
+    const { tryNumber = 1, attemptNumber = tryNumber, scheduledAt = new Date(), signal, progress = () => {} } = options;
+    const numbers = { try_number: tryNumber, attempt_number: attemptNumber, scheduled_at_ms: scheduledAt.getTime() };
+    const names = { attempt: `${run}@1.0`, run, namespace: "default", name: job.taskName, queue: job.queue };
+    const context = new AttemptContext({ ...names, ...numbers, headers }, progress, this);
+    if (signal) Object.defineProperty(context, "signal", { value: signal });
+    this.#tryNumber = tryNumber;
+    this.#resultJson = await job.execute(args && JSON.parse(args), context);
+    return job.decodeResult(JSON.parse(this.#resultJson ?? "null"));
+  }
+
+  /** Stands in for the node. No step stays open: time passes at once, and subtasks run here. */
+  async requestSteps(run: string, body?: string, prepared: readonly Call[] = []): Promise<unknown> {
+    if (!body) return { steps: this.#steps };
+    const { name, value, error, retry = this.#hasTryLeft, sleep, timeout, calls } = JSON.parse(body);
+    if (error && retry) return { state: "retrying" };
+    const subtasks = [];
+    for (const [n, { job, options }] of prepared.entries()) {
+      const call = new FakeCall(`${run}/${name}/${n}`, job, JSON.stringify(calls[n].args), options, calls[n].headers);
+      const error = await call.result().then(() => null, String);
+      subtasks.push({ state: call.state.toLowerCase(), result: call.#resultJson, error });
+    }
+    const kind = calls ? "gather" : timeout ? "wait" : sleep ? "sleep" : "run";
+    const hasFailed = error || subtasks.some(({ error }) => error);
+    const state = hasFailed ? "failed" : timeout && !this.#answers.has(name) ? "timed_out" : "finished";
+    const value_json = timeout ? this.#answers.get(name) : JSON.stringify(value);
+    this.#tryNumber = 1;
+    this.#steps.push({ name, kind, state, value_json, error, total: subtasks.length, subtasks });
+    return this.#steps.at(-1);
+  }
+
+  get #hasTryLeft(): boolean {
+    return this.#tryNumber < (this.options.tries ?? this.job.options.tries ?? 1);
+  }
+
   async #run(): Promise<unknown> {
     if (!this.isWaiting) throw new JobCancelled(`${this.job.name} was cancelled`);
-    for (let tryNumber = 1; ; tryNumber++) {
+    for (let attemptNumber = 1; ; attemptNumber++, this.#tryNumber++) {
       try {
         this.state = "RUNNING";
-        const result = await runAttempt(this.job, this.args, { run: this.id, headers: this.headers, tryNumber });
+        const result = await this.runAttempt({ tryNumber: this.#tryNumber, attemptNumber });
         this.state = "FINISHED";
         return result;
       } catch (cause) {
         this.state = "FAILED";
         if (cause instanceof Snooze) throw cause;
-        const isLast = !this.job.mayRetry(cause) || tryNumber >= (this.options.tries ?? this.job.options.tries ?? 1);
-        if (isLast) throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
+        if (!this.job.mayRetry(cause) || !this.#hasTryLeft) throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
       }
     }
   }
@@ -92,7 +127,10 @@ export interface FakeQueue {
   restore(): void;
 }
 
-/** Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys and rates have no effect. */
+/**
+ * Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys and rates have no effect. Sleeps are
+ * skipped, and a wait times out at once unless it has got its answer before.
+ */
 export function fakeQueue(app: App): FakeQueue {
   const calls: FakeCall[] = [];
   const schedules = new Map<string, TaskDocument>();
@@ -113,6 +151,12 @@ export function fakeQueue(app: App): FakeQueue {
       });
     },
     find: async (job, key) => calls.findLast((call) => call.job.name === job.name && call.options.key === key),
+    async answer(job, key, body) {
+      const { name, value } = JSON.parse(body);
+      const call = calls.find((call) => call.job.name === job.name && call.isWaiting && (key === undefined || call.options.key === key));
+      if (!call) throw new RangeError(`the fake queue has no such waiting call of ${job.name}`);
+      return call.answer(name, value);
+    },
     putTask: async (name, task) => void (task ? schedules.set(name, task) : schedules.delete(name)),
     handle(job, id) {
       const call = calls.find((call) => call.id === id && call.job.name === job.name);

@@ -9,6 +9,8 @@ import { InvalidValue } from "./errors.js";
 const DEPTH_MAX = 100;
 /** Maximum size of an argument or result. The node checks it too, but a much larger value would not even fit into a request. */
 const BYTES_MAX = 1024 * 1024;
+/** Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB. */
+const TEXT_CHARACTERS_MAX = 1000;
 
 /** The argument of a call does not match the schema in this version of the application. Another version may accept it. */
 export class UnfitArguments extends InvalidValue {}
@@ -44,6 +46,11 @@ export async function encode(name: string, value: unknown, schema: Schema | unde
   if (received && !received.issues && keepsDates(expected, received.value, dates)) return json;
   const paths = [...dates.values()].join(", ");
   throw new InvalidValue(`${paths}: a Date arrives as text; expected a schema that converts it back, such as z.coerce.date()`);
+}
+
+/** Adds the field `value` to the JSON object `head`, for a step or an answer. */
+export async function encodeValue(head: string, value: unknown, schema?: Schema): Promise<string> {
+  return `${head.slice(0, -1)},"value":${(await encode("value", value, schema)) ?? null}}`;
 }
 
 /** Validates a received value against the schema, and returns the schema's output. */
@@ -117,4 +124,12 @@ function keepsDates(expected: unknown, received: unknown, given: Map<number, str
   if (types.isDate(expected)) return types.isDate(received) && (+received === +expected || !given.has(+expected));
   if (!Array.isArray(expected) && !isPlainObject(expected)) return true;
   return Object.entries(expected).every(([key, item]) => keepsDates(item, (received as Record<string, unknown> | undefined)?.[key], given));
+}
+
+/**
+ * Truncates a string. A surrogate pair that is cut in half is replaced, because the node cannot parse a request that contains a lone
+ * surrogate.
+ */
+export function shorten(text: string): string {
+  return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
 }

@@ -1,6 +1,6 @@
 // The driver for clients/conformance, whose README describes it.
 
-import { appendFileSync, existsSync } from "node:fs";
+import { appendFileSync, existsSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App, GiveUp, Retry, Snooze } from "sched-client";
@@ -26,7 +26,50 @@ function define(name, ...rest) {
   return app.job(name, { ...rest[0], ...further, timeLimit: time_limit, progressTimeout: progress_timeout }, handler);
 }
 
+/** Runs one operation of the job `steps`. */
+async function interpret(operation, tag, context) {
+  const { steps, signal } = context;
+  const { run, value = run, fail = 0, gate, size } = operation;
+  async function passGate() {
+    while (gate && !existsSync(`${folder}/${gate}`)) await sleep(50, undefined, { signal });
+  }
+  if ("run" in operation) {
+    return steps.run(run, async () => {
+      record(run, tag);
+      await passGate();
+      if (operation.nested) await steps.run("inner", () => {});
+      const events = readFileSync(`${folder}/events`, "utf8").split("\n");
+      if (events.filter((event) => event === `${run} ${tag}`).length <= fail) throw new (operation.give_up ? GiveUp : Error)("boom");
+      return size ? "x".repeat(size) : value;
+    });
+  }
+  if ("wait" in operation) {
+    const { wait, ...options } = operation;
+    return steps.wait(wait, options);
+  }
+  if ("gather" in operation) {
+    const calls = operation.programs.map((program, n) => findJob("steps").prepare({ tag: `${tag}.${n}`, program }));
+    return steps.gather(operation.gather, calls);
+  }
+  if ("try" in operation) {
+    const describe = ({ name, results, errors }) => ({ caught: name, ...(errors?.length && { results, errors }) });
+    return interpret(operation.try, tag, context).catch(describe);
+  }
+  if ("all" in operation) return Promise.all(operation.all.map((branch) => interpret(branch, tag, context)));
+  if ("sleep" in operation) return steps.sleep(operation.sleep, operation.for).then(() => null);
+  record(`gate-${gate}`, tag);
+  await passGate();
+  return null;
+}
+
 const jobs = [
+  define("steps", { tries: 3, retryDelay: 200 }, async ({ tag, program }, context) => {
+    const [newer, values] = [`${folder}/program-${tag}`, []];
+    if (existsSync(newer)) program = JSON.parse(readFileSync(newer, "utf8"));
+    record("attempt", tag);
+    for (const operation of program) values.push(await interpret(operation, tag, context));
+    return values;
+  }),
   define("echo", ({ value }) => value),
   define("add", { args: v.object({ a: integer, b: integer }) }, ({ a, b }) => a + b),
   define("greet", { args: v.object({ who: is_newer ? v.string() : integer }), tries: 2, retryDelay: 200 }, ({ who }) => who),
@@ -120,6 +163,7 @@ const calls = {
     ),
   enqueue_many: async ({ job, args }) => (await findJob(job).enqueueMany(args)).map(remember),
   result: ({ id, timeout }) => handles.get(id).result({ timeout: timeout * 1000 }),
+  answer: ({ id, job, key, name, value }) => (id ? handles.get(id).answer(name, value) : findJob(job).answer(name, value, { key })),
   cancel: ({ id }) => handles.get(id).cancel(),
 };
 const kinds = {

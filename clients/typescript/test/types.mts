@@ -36,3 +36,20 @@ app.job("wrong", { args: z.string() }, (args: number) => args);
 app.job("wrong", { result: z.string() }, () => 1);
 // @ts-expect-error: unknown policy
 app.job("wrong", { policy: { leash: "1m" } }, () => {});
+
+app.job("steps", async (_, { steps }) => {
+  typeOf(await steps.run("a", async (key) => key.length)).is<number>(true);
+  typeOf(await steps.run("a", () => {})).is<null>(true);
+  typeOf(await steps.run("a", () => "1", { schema: z.string().transform(Number) })).is<number>(true);
+  typeOf(await steps.run("a", () => new Date(), { schema: z.coerce.date() })).is<Date>(true);
+  typeOf(await steps.wait("a", { timeout: 1 })).is<unknown>(true);
+  typeOf(await steps.wait("a", { timeout: 1, schema: z.boolean() })).is<boolean>(true);
+  typeOf(await steps.wait("a", { timeout: 1, schema: z.boolean(), default: null })).is<boolean | null>(true);
+  typeOf(await steps.gather("a", [plain.prepare({ a: 1 }), zod.prepare("1")])).is<[string, number[]]>(true);
+  const calls = [1, 2].map((a) => plain.prepare({ a }));
+  typeOf(await steps.gather("a", calls)).is<string[]>(true);
+  // @ts-expect-error: a wait needs a timeout
+  await steps.wait("a", {});
+  // @ts-expect-error: the value is a number
+  const text: string = await steps.run("a", () => 1);
+});

@@ -53,8 +53,17 @@ export class ClusterBackend implements Backend {
   }
 
   async #post(body: string | Buffer): Promise<string[]> {
-    const tryMs = body.length >= LARGE_BYTES_MIN ? LARGE_TRY_MS : undefined;
-    return (await this.transport.call<EnqueuedCalls>({ method: "POST", path: this.transport.inNamespace("/calls"), body }, { tryMs })).runs;
+    return (await this.request<EnqueuedCalls>(this.transport.inNamespace("/calls"), body)).runs;
+  }
+
+  /** Sends a POST, or without a body a GET. */
+  request<Reply>(path: string, body?: string | Buffer): Promise<Reply> {
+    const tryMs = body && body.length >= LARGE_BYTES_MIN ? LARGE_TRY_MS : undefined;
+    return this.transport.call({ method: body ? "POST" : "GET", path, body }, { tryMs });
+  }
+
+  answer(job: AnyJob, key: string | undefined, body: string): Promise<unknown> {
+    return this.request(this.transport.inNamespace(`/tasks/${job.taskName}/answer`, key === undefined ? {} : { key }), body);
   }
 
   async find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined> {

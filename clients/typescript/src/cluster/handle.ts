@@ -5,6 +5,7 @@ import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "..
 import type { Handle, Status } from "../handle.js";
 import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
+import { encodeValue } from "../values.js";
 import type { Transport } from "./transport.js";
 
 /** Maximum duration of one long poll. The limit lets the client notice an unresponsive node, and gives other waiting calls their turn. */
@@ -67,6 +68,12 @@ export class ClusterHandle implements Handle<unknown> {
   async status(): Promise<Status> {
     const { state, progress, reason } = await this.#read();
     return { state: state as Status["state"], progress: progress?.percent ?? null, message: progress?.message ?? "", reason: reason ?? "" };
+  }
+
+  async answer(name: string, value: unknown): Promise<void> {
+    const body = await encodeValue(JSON.stringify({ name }), value);
+    await this.#read();
+    await this.#transport.call({ method: "POST", path: `/runs/${this.id}/answer`, body });
   }
 
   async cancel(): Promise<void> {

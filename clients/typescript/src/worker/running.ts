@@ -9,7 +9,8 @@ import { AttemptContext } from "../context.js";
 import { now } from "../duration.js";
 import { Retry, Snooze, Stopped } from "../errors.js";
 import type { AnyJob } from "../job.js";
-import { UnfitArguments } from "../values.js";
+import { Interrupted, type StepHost } from "../steps.js";
+import { shorten, UnfitArguments } from "../values.js";
 import { Children } from "./children.js";
 import { isGarbage } from "./garbage.js";
 import { TAIL_BYTES_MAX } from "./output.js";
@@ -17,8 +18,6 @@ import { ignoringErrors } from "./processes.js";
 import { type Scope, scopes } from "./scope.js";
 import type { Ending, ToSession } from "./threads.js";
 
-/** Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB. */
-const TEXT_CHARACTERS_MAX = 1000;
 /** Minimum interval between two identical progress reports, so that a tight loop does not flood the session. */
 const SAME_PROGRESS_MS = 50;
 /**
@@ -50,8 +49,9 @@ export class RunningAttempt implements Scope {
     readonly hasNeighbours: boolean,
     assignment: Assignment,
     send: (message: ToSession) => void,
+    host: StepHost,
   ) {
-    this.context = new AttemptContext(assignment, (percent, text) => this.#reportProgress(percent, text));
+    this.context = new AttemptContext(assignment, (percent, text) => this.#reportProgress(percent, text), host);
     this.ending = { attempt: assignment.attempt, outcome: "finished", started_at_ms: Date.now() };
     this.#send = send;
   }
@@ -153,12 +153,14 @@ export class RunningAttempt implements Scope {
  * would crowd out the useful lines.
  */
 export function formatError(error: unknown): string {
-  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(LIBRARY_FOLDER) || /[ (]node:/.test(line));
+  const isForeign = (line: string) =>
+    /^\s+at .*[^{]$/.test(line) && (line.includes(LIBRARY_FOLDER) || /[ (]node:|at (new|async) Promise\b/.test(line));
   const lines = inspect(error).split("\n");
   return lines.filter((line) => !isForeign(line)).join("\n");
 }
 
 function describeError(error: unknown): Omit<Ending, "attempt"> {
+  if (error instanceof Interrupted) return { outcome: "stopped", reason: shorten(error.message) };
   if (error instanceof Snooze) return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
   if (error instanceof UnfitArguments) return { outcome: "unfit", reason: shorten(String(error)) };
   const delay = error instanceof Retry ? `${error.delayMs}ms` : undefined;
@@ -178,12 +180,4 @@ function describeCause(error: Error): string {
     if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file)) return `${type} in ${name} (${basename(file)}:${line})`;
   }
   return type;
-}
-
-/**
- * Truncates a string. A surrogate pair that is cut in half is replaced, because the node cannot parse a request that contains a lone
- * surrogate.
- */
-function shorten(text: string): string {
-  return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
 }

@@ -5,13 +5,14 @@ import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
 import { join } from "node:path";
 import { Worker as Thread } from "node:worker_threads";
-import type { TransportOptions } from "../cluster/transport.js";
+import type { ClusterBackend } from "../cluster/backend.js";
 import type { AttemptContext } from "../context.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { Refused, SchedError } from "../errors.js";
 import { around, FAILURE_JOB } from "../hooks.js";
 import type { AnyJob, JobOwner } from "../job.js";
 import { checkInteger, checkOptions } from "../options.js";
+import type { StepHost } from "../steps.js";
 import { describeSchema } from "../values.js";
 import { formatError, RunningAttempt } from "./running.js";
 import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
@@ -63,6 +64,7 @@ export class Worker {
   /** Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token or jobs. */
   readonly done: Promise<void>;
   readonly #app: JobOwner;
+  readonly #host: StepHost;
   readonly #slots: number;
   readonly #bytesMax: number;
   readonly #mayExit: boolean;
@@ -72,34 +74,34 @@ export class Worker {
   /** The time at which each job last got a slot. */
   readonly #lastTurns = new Map<string | null | undefined, number>();
   #thread: Thread | undefined;
-  #isStopping = false;
   #jobsLeft: number;
   #offers: Offer[] = [];
   #returned: RunningAttempt[] = [];
 
   /** @internal */
-  constructor(app: JobOwner, transport: TransportOptions, options: WorkerOptions) {
-    const session = { ...readOptions(app, options), transport, memory: this.#shared.memory } satisfies SessionOptions;
+  constructor(app: JobOwner, cluster: ClusterBackend, options: WorkerOptions) {
+    const session = { ...readOptions(app, options), transport: cluster.options, memory: this.#shared.memory } satisfies SessionOptions;
     this.name = session.name;
     this.#app = app;
+    this.#host = { requestSteps: (run, body) => cluster.request(`/runs/${run}/steps`, body) };
     this.#slots = session.slots;
     this.#mayExit = session.onStuck !== "abandon";
     this.#jobsLeft = options.maxJobs ?? Infinity;
     this.#bytesMax = 2 ** 20 * (options.maxMemory ?? Infinity);
     this.done = around(app.hooks.process, [], () => this.#run(session, options.handleSignals ?? true)).then(() => {
-      if (this.#jobsLeft === 0 && !this.#isStopping) process.exit(REPLACE_EXIT_CODE);
+      if (this.#jobsLeft === 0 && !this.#host.isStopping) process.exit(REPLACE_EXIT_CODE);
     });
   }
 
   /** Takes no more runs, waits for the running handlers, and delivers their results. Returns `done`. */
   stop(): Promise<void> {
-    this.#isStopping = true;
+    this.#host.isStopping = true;
     this.#send({ kind: "drain" });
     return this.done;
   }
 
   async #run(session: SessionOptions, handleSignals: boolean): Promise<void> {
-    if (this.#isStopping) return;
+    if (this.#host.isStopping) return;
     this.#shared.responsiveAt = now();
     watchProcess();
     // Pass an empty `execArgv`, because the session thread does not need the application's module loaders.
@@ -190,7 +192,7 @@ export class Worker {
   }
 
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
-    const running = new RunningAttempt(ticket, this.#slots > 1, assignment, this.#send);
+    const running = new RunningAttempt(ticket, this.#slots > 1, assignment, this.#send, this.#host);
     this.#running.set(assignment.attempt, running);
     if (--this.#jobsLeft === 0) this.#retire("maxJobs");
     // Enable the hook that tracks which handler blocks the event loop. The hook slows down promises, so enable it only if the attempt has a
