@@ -1,9 +1,9 @@
 """Typed background jobs on the sched replicated task scheduler. Begin with :class:`App`."""
 
-from . import errors
+from . import errors, steps
 from .app import App
 from .client import Client
-from .context import Context, GiveUp, Retry, Snooze, Stopped, current
+from .context import Context, GiveUp, Retry, Snooze, StepFailed, StepTimeout, Stopped, current
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
 from .hooks import Failure
 from .job import Call, Handle, Job, Status
@@ -24,8 +24,11 @@ __all__ = [
     "SchedError",
     "Snooze",
     "Status",
+    "StepFailed",
+    "StepTimeout",
     "Stopped",
     "WrongArguments",
     "current",
     "errors",
+    "steps",
 ]

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any, Self
 from urllib.parse import quote, urlencode
 
-from .encoding import to_json
+from .encoding import codec_of, to_json
 from .errors import NotFound, PartlyEnqueued, SchedError, Unreachable, from_problem
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
@@ -147,6 +147,11 @@ class Client:
     def cancel_run(self, run: str) -> None:
         """Cancels a run that has not ended, or dismisses a call that has failed."""
         self.request("POST", f"{_run_path(run)}/cancel")
+
+    def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None:
+        """Answers a wait of a run (``"42:3"``). With ``key``, ``subject`` is the job whose call gets the answer."""
+        path = f"{_run_path(subject)}/answer" if key is None else f"{self._task_path(subject, '/answer')}&{urlencode({'key': key})}"
+        self.request("POST", path, {"name": name, "value": codec_of(Any).encode("value", value)})
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:
         """Removes a task from the queue permanently. ``kill`` also cancels the task's runs that have not ended."""

@@ -1,6 +1,7 @@
 """The API for code inside a job: the current attempt, progress reports, and exceptions that control retries."""
 
-from collections.abc import Callable, Mapping
+import traceback
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
@@ -9,12 +10,26 @@ from .encoding import Duration, format_delay, format_duration, to_seconds
 
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400
+#: Maximum size of a reason or message, in bytes. The whole traceback is still available in the attempt's output.
+TEXT_BYTES_MAX = 1000
 
 ErrorClasses = type[Exception] | tuple[type[Exception], ...]
 
 
 class GiveUp(Exception):
     """Raise this in a job to fail it without any retry."""
+
+
+class StepFailed(GiveUp):
+    """A step has failed for good. For a gather, ``results`` and ``errors`` follow the order of its calls, with ``None`` in the gaps."""
+
+    def __init__(self, message: str, results: Sequence[Any] = (), errors: Sequence[str | None] = ()) -> None:
+        super().__init__(message)
+        self.results, self.errors = results, errors
+
+
+class StepTimeout(GiveUp):
+    """A wait without a default has reached its timeout."""
 
 
 class _Delayed(Exception):
@@ -62,8 +77,21 @@ def may_retry(error: BaseException, retry_on: ErrorClasses | None) -> bool:
     return error.split(retry_on)[1] is None if isinstance(error, BaseExceptionGroup) else isinstance(error, retry_on)
 
 
+def describe_error(error: BaseException, place: str = "") -> str:
+    """Returns the error's class and message. Unlike ``str(error)``, this works even if the exception's ``__str__`` raises."""
+    return shorten(f"{type(error).__name__}{place}: {traceback.TracebackException(type(error), error, None)}".removesuffix(": "))
+
+
+def shorten(text: object) -> str:
+    return str(text).encode(errors="backslashreplace")[:TEXT_BYTES_MAX].decode(errors="ignore")
+
+
 class Context:
     """One attempt of a job."""
+
+    # The attempt's `Replay`, once the job's function has started.
+    _replay: Any = None
+    _retry_on: ErrorClasses | None = None
 
     def __init__(self, start: Mapping[str, Any], worker: str, report: Callable[[int, str], None]) -> None:
         self.job: str = start.get("job", "")
@@ -84,6 +112,8 @@ class Context:
         self.worker = worker
         self._report = report
         self._last_output = ""
+        # The answers that a test has given to a captured call.
+        self._answers: dict[str, Any] = start.get("answers", {})
         # If the attempt fails, the next one gets this as its `last_result`.
         self._result_of_failure: Any = None
 

@@ -102,11 +102,11 @@ class Task(DjangoTask):
 
     @property
     def job(self) -> Job[..., Any, Any]:
-        """The task's job, for :meth:`Job.find` and :meth:`Job.unschedule`."""
+        """The task's job, for :meth:`Job.find`, :meth:`Job.answer` and :meth:`Job.unschedule`."""
         return cast(Backend, self.get_backend()).app.add_job(self)
 
     def prepare(self, /, *args: Any, **kwargs: Any) -> Call[Any]:
-        """Returns a call of the task, for :meth:`Call.schedule`."""
+        """Returns a call of the task, for :meth:`Call.schedule` and :func:`steps.gather`."""
         job, call = cast(Backend, self.get_backend())._prepare(self, args, kwargs)
         return job.prepare(**call)
 
@@ -246,7 +246,9 @@ class Backend(BaseTaskBackend):
         result.worker_ids.extend([""] * (context.attempt_number - 1) + [context.worker])
         signals.task_started.send_robust(type(self), task_result=result)
         try:
-            value = task.call(*([TaskContext(task_result=result)] if task.takes_context else []), *result.args, **result.kwargs)
+            # If a step ends the attempt, the handler below must see its ending, and not the interrupt.
+            with context._replay or nullcontext():
+                value = task.call(*([TaskContext(task_result=result)] if task.takes_context else []), *result.args, **result.kwargs)
         except BaseException as error:
             if isinstance(unwrap_decision(error), (Snooze, Stopped)):
                 raise
@@ -346,6 +348,9 @@ class _TaskJob(Job[..., Any, Any]):
     def _describe(self) -> dict[str, Any]:
         parameters = [(one.name, one.kind, one.default is one.empty) for one in self._accepted.parameters.values()]
         return super()._describe() | {"parameters": parameters}
+
+    def _decode_result(self, result: Any) -> Any:
+        return require_stored(require_stored(result)["value"])
 
     def _bind(self, arguments: Any) -> Callable[[], Any]:
         run, call = super()._bind(arguments), arguments or {}

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from types import GenericAlias, NoneType
 from typing import Any, get_type_hints
 
@@ -145,6 +145,10 @@ class Codec:
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             schema = to_json(self._adapter.json_schema())
             return json.loads(schema, object_hook=lambda part: {key: part[key] for key in part.keys() - {"default", "examples"}})
+
+
+#: Building a codec takes far longer than using it, so steps and answers share theirs.
+codec_of: Callable[[Any], Codec] = lru_cache(Codec)
 
 
 def _name_error(name: str, error: ValueError) -> ValueError:

@@ -65,7 +65,7 @@ class CallOptions(TypedDict, total=False):
     at: datetime | None
     expires: Duration | datetime | None
     key: str | int | UUID
-    if_exists: Literal["keep", "replace"]
+    if_exists: Literal["keep", "replace", "join"]
     max_wait: Duration
     group_key: str | int | UUID
     queue: str
@@ -82,6 +82,7 @@ class Backend(Protocol):
     def get_run(self, run: str, /) -> Record: ...
     def wait(self, run: str, timeout: float | None, /) -> Record: ...
     def cancel_run(self, run: str, /) -> None: ...
+    def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None: ...
     def find_run(self, *, task: str, key: str) -> str | None: ...
     def put_task(self, name: str, document: Mapping[str, Any] | None, /) -> None: ...
 
@@ -174,6 +175,14 @@ class Job(Generic[P, R, D]):
         run = self.app._backend.find_run(task=self.task_name, key=_encode_option("key", key))
         return self.handle(run) if run else None
 
+    def answer(self, name: str, value: object, *, key: str | int | UUID) -> None:
+        """Like :meth:`Handle.answer`, for the oldest unfinished call with this key."""
+        self.app._backend.answer(self.task_name, name, value, _encode_option("key", key))
+
+    async def aanswer(self, name: str, value: object, *, key: str | int | UUID) -> None:
+        """Async version of :meth:`answer`."""
+        await offload(lambda: self.answer(name, value, key=key))
+
     def unschedule(self, name: str) -> None:
         """Removes a schedule that :meth:`Call.schedule` has made, if it exists."""
         self.app._backend.put_task(f"{self.app.name}/{self.name}/{name}", None)
@@ -188,6 +197,9 @@ class Job(Generic[P, R, D]):
 
     def _bind(self, arguments: object) -> Callable[[], Any]:
         return self._signature().bind({} if arguments is None else arguments)
+
+    def _decode_result(self, result: Any) -> Any:
+        return self._signature().result.decode("result", require_stored(result))
 
     def _encode_result(self, value: object) -> Any:
         try:
@@ -262,7 +274,7 @@ class Handle(Generic[R]):
             self._read_run()
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.state == "FINISHED":
-            return cast(R, self.job._signature().result.decode("result", require_stored(run.get("result"))))
+            return cast(R, self.job._decode_result(run.get("result")))
         if run.state == "TERMINATED":
             raise JobCancelled(f"{self.job.name} (run {self.id}) was cancelled")
         error = JobFailed(f"{self.job.name} (run {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}")
@@ -307,6 +319,18 @@ class Handle(Generic[R]):
     async def acancel(self) -> None:
         """Async version of :meth:`cancel`."""
         await offload(self.cancel)
+
+    def answer(self, name: str, value: object) -> None:
+        """Answers the call's wait with this name, even before the call has reached it. Raises :class:`errors.Refused` if the wait has
+        another answer or has timed out, or if the call has ended.
+        """
+        if self._needs_check:
+            self._read_run()
+        self._backend.answer(self.id, name, value)
+
+    async def aanswer(self, name: str, value: object) -> None:
+        """Async version of :meth:`answer`."""
+        await offload(lambda: self.answer(name, value))
 
     def _read_run(self) -> Record:
         """Raises ``NotFound`` if the run belongs to another job. Without this check, a user who supplies an id could read or cancel

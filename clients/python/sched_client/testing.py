@@ -1,8 +1,5 @@
 """Tools for the tests of an application: a queue in memory, and a real node and worker."""
 
-import asyncio
-import contextvars
-import inspect
 import json
 import os
 import re
@@ -12,18 +9,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
 
 from .client import Client, Record
-from .context import CURRENT, local_context
+from .context import local_context
+from .encoding import codec_of
 from .errors import SchedError
-from .hooks import around
 from .job import Call, JobOwner
 from .keys import admin_token
+from .replay import ANSWERS, execute
 
 T = TypeVar("T")
 
@@ -48,7 +45,7 @@ class Queue:
         for number, call in enumerate(self.calls, 1):
             if (run := self._runs[id := f"1:{number}"]).state == "PENDING":
                 run.update(state="FAILED", reason="it has not returned")
-                run.update(result=contextvars.copy_context().run(_execute, id, call, run.headers, try_number), state="FINISHED")
+                run.update(result=execute(call, local_context(id, try_number, **run)), state="FINISHED")
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
         ids = []
@@ -56,7 +53,7 @@ class Queue:
             headers = call.pop("headers", {})
             self.calls.append(Call(self._app.jobs[call["job"].partition(".")[2]], call))
             ids.append(f"1:{len(self._runs) + 1}")
-            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING", key=call.get("key"), headers=headers)
+            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING", key=call.get("key"), headers=headers, answers={})
         if self._inline:
             self.run()
         return ids
@@ -75,19 +72,20 @@ class Queue:
     def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
         self.schedules = {known: task for known, task in {**self.schedules, name: document}.items() if task}
 
+    def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None:
+        for id, run in self._runs.items():
+            if run.state == "PENDING" and (id == subject or (run.name, run.key) == (subject, key)):
+                run.answers.setdefault(name, codec_of(Any).encode("value", value))
+                return
+        raise SchedError(f"{subject} has no such unfinished call")
+
     def cancel_run(self, run: str) -> None:
         self._runs[run].update(state="TERMINATED")
 
 
-def _execute(id: str, call: Call[Any], headers: Mapping[str, str], try_number: int) -> Any:
-    CURRENT.set(context := local_context(id, try_number, job=call.job.name, headers=headers))
-    with around(call.job.app._hooks.attempt, context):
-        value = call.job._bind(call.document["args"])()
-        if inspect.iscoroutine(value):
-            # The test's thread may already run an event loop.
-            with ThreadPoolExecutor(1) as thread:
-                value = thread.submit(contextvars.copy_context().run, lambda: asyncio.run(value)).result()
-    return call.job._encode_result(value)
+def answers(values: Mapping[str, object]) -> Any:
+    """Returns a context manager in which the waits of direct and captured calls get these answers, by name. Other waits time out."""
+    return patch.dict(ANSWERS, codec_of(Any).encode("answers", values))
 
 
 @contextmanager

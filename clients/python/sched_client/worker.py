@@ -295,6 +295,7 @@ class Worker:
     def drain(self, grace: float) -> None:
         """Takes no more jobs, and stops those that still run after ``grace`` seconds."""
         self._stop_at = min(self._stop_at, now() + grace)
+        self._pool.drain()
         self._stop_for_shutdown()
         self._interrupt_poll()
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import conformance_extras
+import conformance_steps
 import neighbours
 
 from sched_client import App, Client, GiveUp, Handle, Retry, SchedError, Snooze, Stopped, current
@@ -19,7 +20,7 @@ from sched_client import App, Client, GiveUp, Handle, Retry, SchedError, Snooze,
 SETTINGS = json.loads(os.environ["CONFORMANCE"])
 FOLDER = Path(SETTINGS["folder"])
 #: Each process costs an import of the library, and no test needs more jobs to run at the same time.
-PROCESSES_MAX = 4
+PROCESSES_MAX = SETTINGS.get("processes", 4)
 ERRORS = {
     "WrongArguments": "arguments",
     "JobFailed": "failed",
@@ -33,7 +34,7 @@ handles: dict[str, Handle[Any]] = {}
 
 
 def job(**options: Any) -> Any:
-    return lambda function: app.job(**options | SETTINGS.get("options", {}).get(function.__name__, {}))(function)
+    return lambda function: app.job(**options | SETTINGS.get("options", {}).get(options.get("name", function.__name__), {}))(function)
 
 
 def record(event: str, tag: str) -> None:
@@ -150,6 +151,7 @@ def misbehave(kind: str) -> Any:
 
 
 extras = conformance_extras.install(app, SETTINGS, record)
+conformance_steps.install(job, FOLDER, record)
 app.job()(neighbours.healthy)
 for name, schedule in SETTINGS.get("periodic", {}).items():
     app.job(name=name, **schedule)(lambda: None)
@@ -189,6 +191,10 @@ def answer(request: dict[str, Any]) -> Any:
         return handles[request["id"]].result(request["timeout"])
     if request["call"] == "cancel":
         return handles[request["id"]].cancel()
+    if request["call"] == "answer" and "id" in request:
+        return handles[request["id"]].answer(request["name"], request["value"])
+    if request["call"] == "answer":
+        return app.jobs[request["job"]].answer(request["name"], request["value"], key=request["key"])
     if request["call"] in extras:
         return extras[request["call"]](request)
     options = request.get("options", {})

@@ -58,6 +58,14 @@ def test_a_task_is_ready_then_running_then_successful(tmp_path: Path) -> None:
     assert result.worker_ids[0].startswith("test-")
 
 
+def test_tasks_have_steps_and_only_their_own_errors_are_listed() -> None:
+    result = tasks.sum_in_steps.enqueue()
+    result.handle().answer("number", 20)
+    assert (ended(result).return_value, result.errors, result.handle().result(0)) == (42, [], 42)
+    flaky = ended(tasks.flaky_step.enqueue())
+    assert flaky.return_value == [2, None] and [error.exception_class for error in flaky.errors] == [KeyError]
+
+
 def test_arguments_and_return_values_are_normalized() -> None:
     result = tasks.echo.get_result(ended(tasks.echo.enqueue((1, 2), range(2), using=b"text")).id)
     assert result.return_value == [result.args, result.kwargs] == [[[1, 2], [0, 1]], {"using": "text"}]

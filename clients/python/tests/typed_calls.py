@@ -2,7 +2,7 @@
 
 from typing import assert_type
 
-from sched_client import App, Handle
+from sched_client import App, Handle, steps
 
 app = App("shop")
 
@@ -24,6 +24,11 @@ async def use() -> None:
     assert_type(await (await greet.aenqueue(name="Ann")).aresult(), str)
     assert_type(app.enqueue_many(add.prepare(n) for n in range(3)), list[Handle[int]])
     app.enqueue_many([add.prepare(1), greet.prepare(name="Ann")])
+    assert_type(steps.run("add", add, 1), int)
+    assert_type(await steps.arun("greet", greet, name=steps.key), str)
+    assert_type(steps.gather("all", [add.prepare(1)]), list[int])
+    steps.run("add", add, "1")  # type: ignore[arg-type]
+    steps.wait("approval", bool)  # type: ignore[call-arg]
     add.enqueue("1")  # type: ignore[arg-type]
     add.options(key="a").prepare()  # type: ignore[call-arg]
     await greet.aenqueue(name=1)  # type: ignore[arg-type]

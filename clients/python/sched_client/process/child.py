@@ -2,9 +2,9 @@
 
 Jobs run in the main thread, and this module starts no other thread. So jobs may fork, handle signals, and use gevent.
 
-Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop``, ``find`` and ``relay``. The child sends
-``ready``, ``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. The child reads no messages
-while a plain job runs, so the parent stops such a job with a signal.
+Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop``, ``drain``, ``find`` and ``relay``. The child
+sends ``ready``, ``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. While a plain job
+runs, the child reads messages only before a step, so the parent stops such a job with a signal.
 """
 
 import asyncio
@@ -31,18 +31,30 @@ from typing import Any
 import pydantic_core
 
 from ..app import App
-from ..context import CURRENT, Context, GiveUp, Retry, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
+from ..context import (
+    CURRENT,
+    Context,
+    GiveUp,
+    Retry,
+    Snooze,
+    Stopped,
+    cause_of,
+    current,
+    describe_error,
+    may_retry,
+    shorten,
+    unwrap_decision,
+)
 from ..encoding import to_json
 from ..errors import WrongArguments
 from ..hooks import around
 from ..job import Job
+from ..replay import ClusterReplay, Handover, Replay
 from .leftovers import Leftovers
 
 STOP_SIGNAL = signal.SIGUSR2
 #: Nodes keep this much of an attempt's output.
 OUTPUT_BYTES_MAX = 16 * 1024
-#: Maximum size of a reason or message, in bytes. The whole traceback is still available in the attempt's output.
-TEXT_BYTES_MAX = 1000
 
 
 class Unfit(Exception):
@@ -98,7 +110,7 @@ class Runner:
         self._reader = MessageReader()
         self._inbox = deque[Any]()
         self._plain: Context | None = None
-        self._is_stoppable = False
+        self._is_stoppable = self._is_draining = False
         self._interrupt: Callable[[], object] = self._raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._handle_signals()
@@ -110,6 +122,7 @@ class Runner:
         self._app = load_app(target)
         # Enter the hooks before the state of the process is recorded, so that their threads and files count as no job's leftovers.
         cleanup.enter_context(around(self._app._hooks.process))
+        Replay.is_in_worker = True
         self._streams = sys.stdout, sys.stderr
         self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
         self._leftovers = Leftovers()
@@ -187,7 +200,7 @@ class Runner:
             job, call = self._bind(start)
             try:
                 self._is_stoppable = True
-                with around(self._app._hooks.attempt, current()):
+                with around(self._app._hooks.attempt, current()), self._replay(job):
                     value = call()
                     # The call can still return a coroutine, because a decorator can make an `async` function look synchronous.
                     if inspect.iscoroutine(value):
@@ -218,7 +231,7 @@ class Runner:
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
             job, call = self._bind(start)
-            with around(self._app._hooks.attempt, current()):
+            with around(self._app._hooks.attempt, current()), self._replay(job):
                 value = await call()
             report["result"] = job._encode_result(value)
 
@@ -226,7 +239,7 @@ class Runner:
     def _reporting(self, start: dict[str, Any]) -> Iterator[dict[str, Any]]:
         """Sets the current attempt for a ``with`` block, and reports the block's outcome to the parent process."""
         attempt = start["attempt"]
-        context = Context(start, self._worker, lambda percent, text: self._send("progress", attempt, [percent, _shorten(text)]))
+        context = Context(start, self._worker, lambda percent, text: self._send("progress", attempt, [percent, shorten(text)]))
         CURRENT.set(context)
         report = {"outcome": "finished"}
         try:
@@ -273,6 +286,17 @@ class Runner:
         except WrongArguments as error:
             raise Unfit(f"wrong arguments for {error}") from None
 
+    def _replay(self, job: Job[..., Any, Any]) -> Replay:
+        current()._retry_on = job._retry_on
+        return ClusterReplay(current(), self._must_stop, self._app)
+
+    def _must_stop(self) -> bool:
+        """Whether the worker is shutting down. For ``async`` jobs, the event loop reads the channel."""
+        with self._lock, suppress(OSError, EOFError):
+            if self._plain and self._has_input(0):
+                self._receive()
+        return self._is_draining
+
     def _raise_stopped(self) -> None:
         # The parent has sent the reason before the signal. Not `select`: gevent replaces it with one that a signal handler must not call.
         os.set_blocking(self._channel, False)
@@ -289,6 +313,7 @@ class Runner:
         if not data:
             raise EOFError
         self._inbox += self._reader.feed(data)
+        self._is_draining |= ["drain", "", None] in self._inbox
 
     def _send(self, kind: str, attempt: str, value: Any) -> None:
         if self._channel >= 0:
@@ -334,10 +359,12 @@ class Runner:
 
 def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[str, Any]:
     if isinstance(error, Unfit):
-        return {"outcome": "unfit", "reason": _shorten(error)}
+        return {"outcome": "unfit", "reason": shorten(error)}
     error = unwrap_decision(error)
+    if isinstance(error, Handover):
+        return {"outcome": "stopped", "reason": shorten(error)}
     if isinstance(error, Snooze):
-        return {"outcome": "snoozed", "delay": error.delay, "reason": _shorten(error)}
+        return {"outcome": "snoozed", "delay": error.delay, "reason": shorten(error)}
     report = {"outcome": "failed", "retry": may_retry(error, job._retry_on if job else None)}
     if isinstance(error, Retry):
         report["delay"], error = error.delay, cause_of(error)
@@ -350,10 +377,7 @@ def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[
         printed = current()._last_output
         if not ("Traceback" in printed and printed.endswith("".join(traceback.format_exception_only(error)))):
             traceback.print_exception(error.with_traceback(frames))
-    # Unlike `str(error)`, this works even if the exception's `__str__` raises.
-    message = str(traceback.TracebackException(type(error), error, None))
-    reason = f"{type(error).__name__}{_find_place(error, getattr(job, '__module__', None) or '')}: {message}".removesuffix(": ")
-    return report | {"reason": _shorten(reason)}
+    return report | {"reason": describe_error(error, _find_place(error, getattr(job, "__module__", None) or ""))}
 
 
 def _find_place(error: BaseException, module: str) -> str:
@@ -366,10 +390,6 @@ def _find_place(error: BaseException, module: str) -> str:
         if not file.startswith("<") and (package == module.partition(".")[0] or not is_library):
             return f" in {frame.f_code.co_name} ({os.path.basename(file)}:{line})"
     return ""
-
-
-def _shorten(text: object) -> str:
-    return str(text).encode(errors="backslashreplace")[:TEXT_BYTES_MAX].decode(errors="ignore")
 
 
 def load_app(target: str) -> App:

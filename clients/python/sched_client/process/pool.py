@@ -238,6 +238,12 @@ class Pool:
         attempt.child.is_shared = False
         attempt.child.channel.write(encode_message("stop", attempt.id, reason))
 
+    def drain(self) -> None:
+        """Asks the running jobs to stop before their next step."""
+        for child in self._children:
+            if not all(attempt.has_returned for attempt in child.attempts.values()):
+                child.channel.write(encode_message("drain", "", None))
+
     def refuse_beyond(self, prefetch: int) -> None:
         """Hands the last waiting attempts back to the cluster, so that they do not wait behind slow jobs. Keeps enough attempts to fill
         the free slots, plus ``prefetch`` more.

@@ -9,7 +9,7 @@ from django.core.cache import caches
 from django.tasks import signals, task
 from django.utils import timezone, translation
 
-from sched_client import GiveUp, current
+from sched_client import GiveUp, current, steps
 from sched_client.django import Backend
 
 
@@ -78,6 +78,21 @@ def nightly():
 @task
 def tenant():
     return current().headers["tenant"]
+
+
+@task
+def sum_in_steps():
+    return sum(steps.gather("doubles", [double.prepare(1), double.prepare(steps.wait("number", int, timeout="1h"))]))
+
+
+@task(tries=2, retry_delay="10ms")
+async def flaky_step():
+    async def fail_once():
+        if current().attempt_number == 1:
+            raise KeyError("once")
+        return current().attempt_number
+
+    return await asyncio.gather(steps.arun("flaky", fail_once), steps.arun("other", asyncio.sleep, 0))
 
 
 def add_hooks(app):

@@ -1,0 +1,204 @@
+"""Keeps track of the steps of one attempt, and stores them in the cluster or in memory. :mod:`.steps` is the API for jobs.
+
+A step ends its attempt by recording an *ending*, and raising :class:`Interrupt` to unwind the job. The ending is raised where the job
+returns, even if the job has caught the interrupt. So hooks and the worker see an ordinary exception, and a suspension is a snooze.
+"""
+
+import asyncio
+import contextvars
+import inspect
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any, NoReturn
+
+from .app import App
+from .context import CURRENT, Context, GiveUp, Snooze, describe_error, local_context
+from .encoding import to_json
+from .errors import Refused, SchedError
+from .hooks import around
+from .job import Call
+from .transport import PAUSE_MAX
+
+#: How often a coroutine checks whether the steps beside it have ended, in seconds.
+SETTLE_PAUSE = 0.02
+#: The key of the step whose function is running.
+KEY = contextvars.ContextVar("sched_client.key", default="")
+#: Answers for all waits that run without a cluster, by name.
+ANSWERS: dict[str, Any] = {}
+
+
+class Interrupt(BaseException):
+    """Unwinds a job whose attempt a step has ended."""
+
+
+class Suspension(Snooze):
+    """The ending of an attempt that awaits an open step."""
+
+
+class Handover(Snooze):
+    """The ending of an attempt that the cluster no longer accepts. The worker reports it as stopped."""
+
+
+class Replay:
+    """The steps of an attempt. The job runs inside ``with replay``."""
+
+    #: Whether this process runs the jobs of a worker.
+    is_in_worker = False
+
+    def __init__(self, context: Context, must_stop: Callable[[], bool] = bool) -> None:
+        self.context, self._must_stop = context, must_stop
+        self._names: set[str] = set()
+        self._running: list[str] = []
+        # Number of coroutines that are in a step, and may continue after it.
+        self._busy = 0
+        self._ending: Exception | None = None
+        self._is_over = False
+
+    def __enter__(self) -> None:
+        self.context._replay = self
+
+    def __exit__(self, _: object, error: object, frames: Any) -> None:
+        ending = self._ending if self._is_over or error is None else None
+        # Coroutines that the job has left behind must not begin further steps.
+        self._is_over, self._ending = True, None
+        if ending is not None:
+            earlier = ending.__context__
+            try:
+                raise ending.with_traceback(ending.__traceback__ or frames)
+            finally:
+                # The `raise` has put the interrupt in place of the error's own context. The error may be a frozen dataclass.
+                BaseException.__setattr__(ending, "__context__", earlier)
+
+    def end(self, ending: Exception) -> NoReturn:
+        """Ends the attempt. Among the endings of concurrent steps, a suspension counts least, and a final failure most."""
+        # A direct call has no `with replay` around it.
+        if self.context._replay is not self:
+            raise ending
+        if isinstance(self._ending, Suspension | None) or isinstance(ending, GiveUp):
+            self._ending = ending
+        raise Interrupt
+
+    @contextmanager
+    def step(self, name: str, is_alone: bool = True) -> Iterator[None]:
+        """Surrounds a step. An unexpected error in the block, such as a refusal or a value that does not fit, fails the run."""
+        self._running.append(name)
+        try:
+            # Other coroutines continue beside an open step, because one of their steps may be what causes its answer.
+            if self._is_over or not isinstance(self._ending, Suspension | None):
+                raise Interrupt
+            if self._must_stop():
+                # A snooze and not a stop, so that an at-most-once run continues too.
+                self.end(Snooze(0, "the worker is stopping"))
+            try:
+                if KEY.get():
+                    raise ValueError(f"it is nested in {KEY.get()}")
+                if name in self._names:
+                    raise ValueError('the name is used twice; in a loop, write f"page/{n}"')
+                self._names.add(name)
+                yield
+            except (GiveUp, Snooze):
+                raise
+            except Exception as error:
+                self.end(GiveUp(f"step {name!r}: {error}"))
+        except Interrupt:
+            self._is_over |= is_alone
+            raise
+        finally:
+            self._running.remove(name)
+
+    @asynccontextmanager
+    async def astep(self, name: str) -> AsyncIterator[None]:
+        """Like :meth:`step`, but holds back exceptions until concurrent steps are stored, because ``asyncio.gather`` would abandon them."""
+        self._busy += 1
+        try:
+            try:
+                with self.step(name, False):
+                    yield
+            except GiveUp:
+                while self._running:
+                    await asyncio.sleep(SETTLE_PAUSE)
+                raise
+            finally:
+                self._busy -= 1
+        except Interrupt:
+            # Wait for two quiet checks in a row, because a coroutine may be between two steps. A nested step would wait for itself.
+            seen = None
+            while not KEY.get() and seen != (0, len(self._names)):
+                seen = self._busy, len(self._names)
+                await asyncio.sleep(SETTLE_PAUSE)
+            self._is_over = True
+            raise
+
+    def find(self, name: str) -> Any:
+        """Returns the step if it was closed before this attempt."""
+
+    def write(self, body: dict[str, Any], calls: Sequence[Call[Any]] = ()) -> Any:
+        """Returns the step as it is stored. Without a cluster, each step closes at once: there is one try, and time is skipped."""
+        if "timeout" in body:
+            if body["name"] not in (answers := ANSWERS | self.context._answers):
+                return {"state": "timed_out"}
+            body["value"] = answers[body["name"]]
+        subtasks = []
+        for index, call in enumerate(calls):
+            context = local_context(f"{self.context.run}/{body['name']}/{index}", headers=body["calls"][index].get("headers", {}))
+            try:
+                subtasks.append({"state": "finished", "result": to_json(execute(call, context))})
+            except Exception as error:
+                subtasks.append({"state": "failed", "error": describe_error(error)})
+        return body | {"state": "failed" if "error" in body else "finished", "value_json": to_json(body.get("value")), "subtasks": subtasks}
+
+
+class ClusterReplay(Replay):
+    """The steps of an attempt in a worker."""
+
+    def __init__(self, context: Context, must_stop: Callable[[], bool], app: App) -> None:
+        super().__init__(context, must_stop)
+        self._app, self._lock = app, threading.Lock()
+        self._closed: Mapping[str, Any] | None = None if context.attempt_number > 1 else {}
+
+    def find(self, name: str) -> Any:
+        with self._lock:
+            if self._closed is None:
+                steps = self._request("GET")["steps"]
+                self._closed = {step["name"]: step for step in steps if step["state"] in ("finished", "failed", "timed_out")}
+        return self._closed.get(name)
+
+    def write(self, body: dict[str, Any], calls: object = ()) -> Any:
+        return self._request("POST", body | {"attempt": self.context.attempt})
+
+    def _request(self, method: str, body: object = None) -> Any:
+        """Repeats a request for as long as the attempt lasts, so that an outage uses no try."""
+        while True:
+            try:
+                return self._app.client.request(method, f"/v1/runs/{self.context.run}/steps", body)
+            except Refused as error:
+                if error.code == "stale_attempt":
+                    self.end(Handover(0, str(error)))
+                if error.status < 500 and error.status not in (408, 429):
+                    raise
+            except SchedError:
+                pass
+            if self._is_over:
+                raise Interrupt
+            time.sleep(PAUSE_MAX)
+
+
+def execute(call: Call[Any], context: Context) -> Any:
+    """Runs a call in this process, with its steps in memory, and returns its encoded result."""
+
+    def run() -> Any:
+        context.job = call.job.name
+        CURRENT.set(context)
+        KEY.set("")
+        with around(call.job.app._hooks.attempt, context), Replay(context):
+            value = call.job._bind(call.document["args"])()
+            if inspect.iscoroutine(value):
+                # The test's thread may already run an event loop.
+                with ThreadPoolExecutor(1) as thread:
+                    value = thread.submit(contextvars.copy_context().run, lambda: asyncio.run(value)).result()
+        return call.job._encode_result(value)
+
+    return contextvars.copy_context().run(run)

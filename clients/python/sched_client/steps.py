@@ -1,0 +1,193 @@
+"""Steps are named values of a run that are written once. After a wait or a failure, a job starts from the top, and its closed steps return
+their values at once. So code outside of steps runs in each attempt.
+"""
+
+import functools
+import inspect
+import json
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar, get_type_hints
+
+from .context import Snooze, StepFailed, StepTimeout, cause_of, current, describe_error, may_retry, unwrap_decision
+from .encoding import Duration, check_size, codec_of, format_delay, to_json
+from .job import Call, P, offload
+from .replay import KEY, Replay, Suspension
+
+T = TypeVar("T")
+
+#: Maximum size of a step's value.
+VALUE_BYTES_MAX = 64 * 1024
+
+key: str
+"""``RUN/NAME`` of the step whose function is running. A step can run twice, so give this to systems that must act once."""
+
+
+def __getattr__(name: str) -> str:
+    if name != "key" or not KEY.get():
+        raise AttributeError(f"steps.{name} does not exist here")
+    return KEY.get()
+
+
+def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Calls the function unless the step is closed, and returns the stored value, decoded by the function's return hint. An exception ends
+    the attempt, and cannot be caught. After the last try, this raises :class:`StepFailed`.
+    """
+    with (step := _Step(name, "run")).replay.step(name):
+        if not step.find(function):
+            with step.calling():
+                step.value = function(*args, **kwargs)
+            step.store()
+        value: T = step.read()
+        return value
+
+
+async def arun(name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Async version of :func:`run`."""
+    async with (step := _Step(name, "run")).replay.astep(name):
+        if not await offload(lambda: step.find(function)):
+            with step.calling():
+                step.value = await function(*args, **kwargs)
+            await offload(step.store)
+        value: T = step.read()
+        return value
+
+
+def sleep(name: str, duration: Duration) -> None:
+    """Gives up the job's slot for this long."""
+    with (step := _Step(name, "sleep")).replay.step(name):
+        step.open(sleep=format_delay(duration))
+
+
+async def asleep(name: str, duration: Duration) -> None:
+    """Async version of :func:`sleep`."""
+    async with (step := _Step(name, "sleep")).replay.astep(name):
+        await offload(lambda: step.open(sleep=format_delay(duration)))
+
+
+def wait(name: str, hint: Any = Any, *, timeout: Duration, default: Any = ..., prompt: str = "") -> Any:
+    """Gives up the job's slot until the step is answered, and returns the answer as the type ``hint``. After ``timeout``, returns
+    ``default``, or raises :class:`StepTimeout`. A ``prompt`` asks people for the answer.
+    """
+    with (step := _Step(name, "wait")).replay.step(name):
+        return step.wait(hint, timeout, default, prompt)
+
+
+async def await_answer(name: str, hint: Any = Any, *, timeout: Duration, default: Any = ..., prompt: str = "") -> Any:
+    """Async version of :func:`wait`."""
+    async with (step := _Step(name, "wait")).replay.astep(name):
+        return await offload(lambda: step.wait(hint, timeout, default, prompt))
+
+
+def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
+    """Starts calls from :meth:`Job.prepare` as subtasks, and gives up the job's slot until all have ended. Returns their results in order,
+    or raises :class:`StepFailed`.
+    """
+    calls = list(calls)
+    with (step := _Step(name, "gather")).replay.step(name):
+        return step.gather(calls)
+
+
+async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
+    """Async version of :func:`gather`."""
+    calls = list(calls)
+    async with (step := _Step(name, "gather")).replay.astep(name):
+        return await offload(lambda: step.gather(calls))
+
+
+class _Step:
+    """One use of a step. Coroutines call the methods that make requests in a thread."""
+
+    value: Any
+    error: Exception | None = None
+
+    def __init__(self, name: str, kind: str) -> None:
+        # Steps in memory would silently skip the sleeps and approvals of a real job.
+        if Replay.is_in_worker and not current()._replay:
+            raise RuntimeError(f"step {name!r} is outside of a job; a thread needs contextvars.copy_context()")
+        self.name, self.kind = name, kind
+        self.replay: Replay = current()._replay or Replay(current())
+
+    def find(self, function: Any) -> Any:
+        """Returns the step if it is closed. Reads the return hint first, so that a wrong one is noticed before the function has effects."""
+        function = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
+        hints = get_type_hints(function, include_extras=True) if inspect.isroutine(function) else {}
+        self.codec, self.stored = codec_of(hints.get("return", Any)), self.replay.find(self.name)
+        return self.stored
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Surrounds the step's function, and keeps its exception."""
+        token, self.started_at = KEY.set(f"{self.replay.context.run}/{self.name}"), time.monotonic()
+        try:
+            yield
+        except Exception as error:
+            self.error = error
+        finally:
+            KEY.reset(token)
+
+    def store(self) -> None:
+        """Stores the function's value or exception."""
+        body = {"name": self.name, "ran_ms": int(1000 * (time.monotonic() - self.started_at))}
+        if self.error is None:
+            body["value"] = self.codec.encode("value", self.value)
+            if (size := len(to_json(body["value"]))) > VALUE_BYTES_MAX:
+                raise ValueError(f"value: has {size} bytes, at most 64 KiB")
+        elif isinstance(unwrap_decision(self.error), Snooze):
+            self.replay.end(self.error)
+        else:
+            body["error"] = describe_error(cause_of(self.error))
+            if not may_retry(self.error, self.replay.context._retry_on):
+                body["retry"] = False
+        self.stored = self.replay.write(body)
+        if self.error is not None and self.stored["state"] == "retrying":
+            self.replay.end(self.error)
+        # The cluster counts the tries anew after each stored step.
+        self.replay.context.try_number = 1
+
+    def open(self, **body: Any) -> None:
+        self.stored = self.replay.find(self.name) or self.replay.write({"name": self.name, **body})
+        self.check()
+
+    def check(self) -> None:
+        """Ends the attempt unless the step is closed, and is of the expected kind."""
+        if (kind := self.stored.get("kind", self.kind)) != self.kind:
+            raise ValueError(f"it was a {kind}, and is now a {self.kind}")
+        if self.stored["state"] == "open":
+            self.replay.end(Suspension(0, f"awaits step {self.name!r}"))
+
+    def read(self) -> Any:
+        self.check()
+        if self.stored["state"] == "failed":
+            raise StepFailed(f"step {self.name!r}: {self.stored['error']}") from self.error
+        return self.codec.decode("value", json.loads(self.stored["value_json"] or "null"))
+
+    def wait(self, hint: Any, timeout: Duration, default: Any, prompt: str) -> Any:
+        self.codec = codec_of(hint)
+        self.open(timeout=format_delay(timeout), prompt=prompt, boolean=hint is bool)
+        if self.stored["state"] != "timed_out":
+            return self.read()
+        if default is ...:
+            raise StepTimeout(f"step {self.name!r} got no answer in time")
+        return default
+
+    def gather(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        def write(documents: object) -> Any:
+            check_size("calls", documents)
+            return self.replay.write({"name": self.name, "calls": documents}, calls)
+
+        if not all(isinstance(call, Call) for call in calls):
+            raise TypeError("expected calls from job.prepare()")
+        self.stored = self.replay.find(self.name) or (calls[0].job.app._send(calls, write) if calls else write([]))
+        self.check()
+        if len(subtasks := self.stored.get("subtasks", ())) != len(calls):
+            raise ValueError(f"it had {len(subtasks)} calls, and now has {len(calls)}")
+        errors = [None if one["state"] == "finished" else one["error"] or "failed" for one in subtasks]
+        results = [
+            None if error else call.job._decode_result(json.loads(one["result"] or "null"))
+            for call, one, error in zip(calls, subtasks, errors, strict=True)
+        ]
+        for error in filter(None, errors):
+            raise StepFailed(f"step {self.name!r}: {error}", results, errors)
+        return results

@@ -1,0 +1,50 @@
+"""The driver's job `steps`, which interprets a program. It is `async`, so that many calls share a process."""
+
+import asyncio
+import json
+
+from sched_client import GiveUp, steps
+
+
+def install(job, folder, record):
+    @job(name="steps", tries=3, retry_delay="200ms")
+    async def interpret(tag: str, program: list) -> list:
+        record("attempt", tag)
+        if (newer := folder / f"program-{tag}").exists():
+            program = json.loads(newer.read_text())
+        return [await perform(operation, tag) for operation in program]
+
+    async def pass_gate(gate):
+        while not (folder / gate).exists():
+            await asyncio.sleep(0.02)
+
+    async def work(operation, tag):
+        record(name := operation["run"], tag)
+        if "gate" in operation:
+            await pass_gate(operation["gate"])
+        if operation.get("nested"):
+            await steps.arun("inner", asyncio.sleep, 0)
+        if (folder / "events").read_text().splitlines().count(f"{name} {tag}") <= operation.get("fail", 0):
+            raise (GiveUp if operation.get("give_up") else RuntimeError)("boom")
+        return "x" * operation["size"] if "size" in operation else operation.get("value", name)
+
+    async def perform(operation, tag):
+        match operation:
+            case {"run": name}:
+                return await steps.arun(name, work, operation, tag)
+            case {"sleep": name, "for": duration}:
+                return await steps.asleep(name, duration)
+            case {"wait": name, **options}:
+                return await steps.await_answer(name, **options)
+            case {"gather": name, "programs": programs}:
+                return await steps.agather(name, [interpret.prepare(f"{tag}.{n}", program) for n, program in enumerate(programs)])
+            case {"all": operations}:
+                return await asyncio.gather(*(perform(one, tag) for one in operations))
+            case {"gate": gate}:
+                record(f"gate-{gate}", tag)
+                return await pass_gate(gate)
+        try:
+            return await perform(operation["try"], tag)
+        except Exception as error:
+            details = {"results": error.results, "errors": error.errors} if getattr(error, "errors", None) else {}
+            return {"caught": type(error).__name__, **details}

@@ -1,0 +1,99 @@
+"""What is special about steps in Python. clients/conformance has the tests that all libraries share."""
+
+import asyncio
+from collections.abc import Iterator
+from datetime import date
+from pathlib import Path
+
+import pytest
+import step_jobs as jobs
+from clusters import SOON, eventually
+
+from sched_client import App, Client, GiveUp, JobFailed, SchedError, StepFailed, StepTimeout, errors, steps, testing
+
+DAY = date(2026, 4, 1)
+
+
+class TestInWorker:
+    @pytest.fixture(scope="class", autouse=True)
+    @classmethod
+    def worker(cls, client: Client) -> Iterator[None]:
+        with testing.worker("step_jobs:app"):
+            yield
+
+    def test_an_answer_of_the_wrong_type_fails_the_run(self) -> None:
+        handle = jobs.typed.options(key=1).enqueue()
+        with pytest.raises(errors.NotFound):
+            jobs.divide.handle(handle.id).answer("day", DAY)
+        asyncio.run(jobs.typed.aanswer("day", "soon", key=1))
+        with pytest.raises(JobFailed, match=r"GiveUp in typed \(step_jobs.py:\d+\): step 'day': value: "):
+            handle.result(SOON)
+
+    def test_a_gather_has_up_to_a_thousand_subtasks(self) -> None:
+        assert jobs.fan_out.enqueue(1000).result(10 * SOON) == [1 / number for number in range(1, 1001)]
+        with pytest.raises(JobFailed, match="at most 1000"):
+            jobs.fan_out.enqueue(1001).result(SOON)
+
+    def test_a_job_cannot_swallow_its_suspension(self) -> None:
+        assert jobs.swallow.enqueue().result(SOON) == 3
+
+    def test_a_step_can_snooze_and_choose_its_retry_delay(self) -> None:
+        assert jobs.postpone.enqueue().result(SOON) == 3
+
+    def test_a_thread_without_the_context_does_not_skip_a_sleep(self) -> None:
+        with pytest.raises(JobFailed, match="copy_context"):
+            jobs.in_thread.enqueue().result(SOON)
+
+    @pytest.mark.parametrize("in_group", [False, True])
+    def test_a_branch_continues_beside_an_open_wait(self, in_group: bool) -> None:
+        assert jobs.branches.enqueue(in_group).result(SOON) == ["yes", "slow"]
+
+
+def test_values_and_errors_have_the_same_types_in_a_new_process(client: Client) -> None:
+    # Each process has its own hash seed, and so its own order of a set.
+    with testing.worker("step_jobs:app", "--max-jobs=1"):
+        (handle := jobs.typed.enqueue()).answer("day", DAY)
+        assert handle.result(SOON) == (f"{handle.id}/key", DAY)
+
+
+def test_a_plain_job_stops_before_its_next_step_after_sigterm(client: Client, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    with testing.worker("step_jobs:app", "--grace=600") as worker:
+        handle = jobs.hold.enqueue(tmp_path)
+        eventually("its first step", (tmp_path / "first").exists)
+        # The worker logs this only after it has handled the first signal.
+        eventually("the drain", lambda: worker.terminate() or "already stopping" in capfd.readouterr().err)
+        (tmp_path / "go").touch()
+        assert worker.wait(SOON) == 0 and not (tmp_path / "second").exists()
+    with testing.worker("step_jobs:app"):
+        handle.result(SOON)
+    assert (tmp_path / "second").exists()
+
+
+def test_a_direct_call_skips_time_and_takes_answers() -> None:
+    with testing.answers({"day": DAY}):
+        assert jobs.typed() == ("0:0/key", DAY)
+    with pytest.raises(StepTimeout, match="'day'"):
+        jobs.typed()
+    assert asyncio.run(steps.asleep("pause", "7d")) is None and not hasattr(steps, "key")
+    with pytest.raises(StepFailed, match="ZeroDivisionError") as raised:
+        steps.gather("parts", map(jobs.divide.prepare, [0, 4]))
+    assert (raised.value.results, raised.value.errors[1]) == ([None, 0.25], None)
+    with pytest.raises(GiveUp, match="'large'.*64 KiB"):
+        steps.run("large", lambda: "x" * 2**16)
+
+
+def test_captured_calls_get_their_own_answers() -> None:
+    with testing.capture(jobs.app) as queue:
+        first, second = jobs.typed.enqueue(), jobs.typed.options(key=2).enqueue()
+        first.answer("day", DAY)
+        jobs.typed.answer("day", date.max, key=2)
+        queue.run()
+        assert (first.result(), second.result()) == (("1:1/key", DAY), ("1:2/key", date.max))
+        with pytest.raises(SchedError, match="unfinished"):
+            first.answer("day", DAY)
+
+
+def test_a_captured_call_fails_for_a_repeated_name() -> None:
+    job = (app := App("shop")).job(name="twice")(lambda: [steps.sleep("pause", "1d") for _ in range(2)])
+    with testing.capture(app, inline=True), pytest.raises(GiveUp, match="used twice"):
+        job.enqueue()
