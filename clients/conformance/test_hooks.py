@@ -80,6 +80,7 @@ def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(app:
     app.settings |= {"options": {"hold": {"time_limit": "200ms"}}, "has_older_packages": is_older}
     worker = app.start_worker()
     app.client.result(app.client.enqueue("snooze"))
+    app.client.result(app.client.enqueue("steps", {"tag": "suspended", "program": [{"sleep": "pause", "for": "100ms"}]}))
     raised, first = app.client.call("request", job="flaky", args={"tag": "a", "failures": 9})
     slow, second = app.client.call("request", job="hold", args={"tag": "b"})
     eventually("the events", lambda: app.job("on_failure")["finished"] == 2 and len(sentry) >= 4)
