@@ -96,6 +96,14 @@ tests:
     alert_rule_test:
       - { eval_time: 30m, alertname: SchedTaskProblem }
 
+  - name: an approval raises no alert
+    interval: 1m
+    input_series:
+      - { series: 'sched_leader{job="sched", instance="a"}', values: "1x40" }
+      - { series: 'sched_problem_start_timestamp_seconds{job="sched", instance="a", kind="approval", name="migrate"}', values: "0x40" }
+    alert_rule_test:
+      - { eval_time: 30m, alertname: SchedTaskProblem }
+
   - name: a task has a problem, as the leader says
     interval: 1m
     input_series:

@@ -127,6 +127,11 @@ fn job_is_paused_slowed_and_retried_by_cause_after_a_bad_deployment() {
 }
 
 #[test]
+fn steps_appear_live_and_are_answered_and_repeated() {
+    run_browser_test(1, SHORT_TIMEOUT, "steps.mjs");
+}
+
+#[test]
 fn tasks_are_shown_and_settled_by_queue() {
     run_browser_test(1, SHORT_TIMEOUT, "queues.mjs");
 }

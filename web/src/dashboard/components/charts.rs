@@ -286,6 +286,12 @@ pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> Str
     format!("<svg class=\"hours\">{labels}</svg>")
 }
 
+/// Draws one period as a bar. Every bar is a little too long, so that a short period is visible.
+pub(crate) fn draw_span(range: Range, from: i64, to: i64, class: &str) -> String {
+    let [x, end] = [from, to].map(|at| range.x_position(at) * 99 / WIDTH);
+    format!(r#"<svg><rect class="{class}" x="{x}%" width="{}%" height="10"/></svg>"#, end - x + 1)
+}
+
 /// Draws the past and future runs of a task in a range.
 pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64) -> String {
     let [mut finished, mut alive, mut cancelled, mut expected] = <[Path; 4]>::default();

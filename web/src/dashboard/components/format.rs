@@ -5,6 +5,7 @@ use askama::filters::HtmlSafe;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use sched_core::time::rewrite_instants;
+pub(crate) use sched_proto::show::format_number;
 
 const SECOND_MS: u64 = 1000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
@@ -124,14 +125,6 @@ pub(crate) fn format_duration(ms: u64) -> String {
         MINUTE_MS..HOUR_MS => format!("{} min", ms / MINUTE_MS),
         HOUR_MS..DAY_MS => two(ms / HOUR_MS, "h", ms % HOUR_MS / MINUTE_MS, "min"),
         _ => two(ms / DAY_MS, "d", ms % DAY_MS / HOUR_MS, "h"),
-    }
-}
-
-/// Formats a number with commas as thousands separators.
-pub(crate) fn format_number(number: u64) -> String {
-    match number {
-        0..1000 => number.to_string(),
-        _ => format!("{},{:03}", format_number(number / 1000), number % 1000),
     }
 }
 

@@ -18,5 +18,6 @@ pub(super) mod schedule_words;
 pub(super) mod search;
 pub(super) mod session;
 pub(super) mod sorting;
+pub(super) mod steps;
 pub(super) mod task_form;
 pub(super) mod text;

@@ -24,7 +24,7 @@ use axum::body::Body;
 use axum::response::Response;
 use futures::{StreamExt, stream};
 use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::show::format_run_id;
+use sched_proto::show::{answer_to_json, format_run_id};
 use sched_proto::v1::{self, CallChange, Resolution, RunChange};
 use tokio::time::Instant;
 
@@ -49,6 +49,8 @@ enum ActionKind {
     History,
     Runs(RunChange, Resolution),
     Calls(CallChange),
+    Answer,
+    RetryFrom,
     /// Overrides the rate of a job. A form without a rate ends the override.
     Rate,
     Drain,
@@ -94,7 +96,7 @@ impl ActionSpec {
     }
 }
 
-const ACTION_SPECS: [ActionSpec; 24] = [
+const ACTION_SPECS: [ActionSpec; 26] = [
     spec(ActionKind::Run, "run", Task, "started"),
     spec(ActionKind::Pause, "pause", Task, "paused"),
     spec(ActionKind::Resume, "resume", Task, "resumed"),
@@ -110,6 +112,9 @@ const ACTION_SPECS: [ActionSpec; 24] = [
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed"),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished"),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again"),
+    spec(ActionKind::Answer, "answer", Run, "answered"),
+    spec(ActionKind::RetryFrom, "retry-from", Run, "retried")
+        .confirm("Retry", "This step and all later steps run again. Their values and answers are deleted."),
     spec(ActionKind::Calls(CallChange::Retry), "retry-calls", Task, "retried"),
     spec(ActionKind::Calls(CallChange::Dismiss), "dismiss-calls", Task, "dismissed")
         .confirm("Dismiss failed calls of", "They no longer count as failures, and can be retried only one by one."),
@@ -235,6 +240,11 @@ impl Action {
         // An action on many items runs in batches, and the form of each later batch has a cursor. The user confirms only the first batch.
         let is_sure = sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
         self.spec.confirmation.filter(|_| !is_sure)
+    }
+
+    /// Returns the step and the answer that the button names, as in `answer 42:3 approval=true`.
+    fn step(&self) -> (String, String) {
+        split_pair(self.fields.get("do").split_whitespace().nth(2).unwrap_or_default())
     }
 
     /// Changes all runs in one call.
@@ -366,6 +376,23 @@ impl Action {
                 };
                 return Ok(format!("{} {done}{rest}.", format_count(sweep.changed, "call")));
             }
+            ActionKind::Answer => {
+                let (name, value) = self.step();
+                let value_json = match (value.as_str(), fields.get("value")) {
+                    ("", "") => return Err(Problem::malformed("value", "Type an answer first.")),
+                    ("", text) | (text, _) => answer_to_json(text),
+                };
+                // Another answer from the same page must not count as a repeat of the first answer.
+                let key = self.key.step_request_key(&format!("{item} {name} {value_json}"));
+                let run = Some(parse_run_id(item)?);
+                request.send(v1::AnswerRequest { request: key, run, name, value_json, task: None, key: None }).await?;
+                None
+            }
+            ActionKind::RetryFrom => {
+                let (run, from) = (Some(parse_run_id(item)?), Some(self.step().0));
+                request.send(v1::RetryRequest { request: key, run, from }).await?;
+                None
+            }
             ActionKind::Rate => {
                 let patch = serde_json::json!({ "policy": { "rate": fields.optional("rate") } });
                 let definition = Some(v1::apply_request::Definition::Patch(patch.to_string()));
@@ -373,12 +400,12 @@ impl Action {
                 request.send(call).await?.task.and_then(|task| task.spec?.name)
             }
             ActionKind::Dismiss => {
-                let (namespace, id) = split_namespace(item);
+                let (namespace, id) = split_pair(item);
                 request.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
                 return Ok("The problem is dismissed.".to_owned());
             }
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
-                let ((namespace, queue), retry) = (split_namespace(item), kind == ActionKind::RetryQueue);
+                let ((namespace, queue), retry) = (split_pair(item), kind == ActionKind::RetryQueue);
                 let jobs = request.send(v1::SettleQueueRequest { request: key, namespace, queue, retry }).await?.jobs;
                 return Ok(format!("{} {done}.", format_count(jobs, "task")));
             }
@@ -425,8 +452,8 @@ impl Action {
     }
 }
 
-/// Reads an item of the form `NAMESPACE=NAME`.
-fn split_namespace(item: &str) -> (String, String) {
+/// Reads a URL-encoded pair, such as `NAMESPACE=NAME`.
+fn split_pair(item: &str) -> (String, String) {
     form_urlencoded::parse(item.as_bytes()).into_owned().next().unwrap_or_default()
 }
 
@@ -499,8 +526,9 @@ async fn show_confirmation(
             lines.extend(named.map(|cause| format!("{} × {}", format_number(cause.count), cause.title)));
             found.as_ref().map_or_else(|| format!("task {item}"), task_name)
         }
+        ([item], _) if action.spec.kind == ActionKind::RetryFrom => format!("run {item} from {}", action.step().0),
         ([item], Run) => format!("run {item}"),
-        ([item], Queue) => split_namespace(item).1,
+        ([item], Queue) => split_pair(item).1,
         ([item], _) => item.clone(),
         _ => format_count(all as u64, subject.as_ref()),
     };

@@ -7,7 +7,7 @@ use crate::dashboard::components::{
 };
 use crate::problem::Problem;
 use askama::Template;
-use sched_core::alerts::problem::ProblemKind::{Failing, Missed, Queue, Slow, Waiting};
+use sched_core::alerts::problem::ProblemKind::{Approval, Failing, Missed, Queue, Slow, Waiting};
 use sched_core::call::Call;
 use sched_proto::v1::{self, FailureKind, NodeRole, Severity};
 
@@ -108,9 +108,9 @@ async fn run_quick_check(request: &PageRequest) -> Result<v1::CheckReply, Proble
     }
     let mut check = request.send(v1::CheckRequest { quick: true }).await?;
     // The problems of tasks are on the page Now.
-    check
-        .findings
-        .retain(|finding| [Failing, Waiting, Missed, Slow, Queue].iter().all(|kind| kind.as_str() != finding.area));
+    check.findings.retain(|finding| {
+        [Failing, Waiting, Missed, Slow, Queue, Approval].iter().all(|kind| kind.as_str() != finding.area)
+    });
     for finding in &mut check.findings {
         finding.text = request.clock.localize_instants(&finding.text);
     }

@@ -7,6 +7,7 @@ use crate::dashboard::components::{
     missed::{MissedStarts, find_missed_starts},
     renders::PageContent,
     request::PageRequest,
+    steps::step_target,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -21,13 +22,14 @@ use sched_proto::v1;
 /// Maximum number of rows in each section, unless the viewer asks to see all rows.
 const ROWS_MAX: usize = 10;
 /// The sections of the page. Each entry has a problem kind, a heading, and a link to the page with details.
-const SECTIONS: [(ProblemKind, &str, &str); 6] = [
+const SECTIONS: [(ProblemKind, &str, &str); 7] = [
     (ProblemKind::Undelivered, "Alerts that do not arrive", "channels"),
     (ProblemKind::Failing, "Failing", "tasks?show=failing"),
     (ProblemKind::Waiting, "Waiting for a worker", "workers"),
     (ProblemKind::Missed, "Missed starts", "tasks?show=missed"),
     (ProblemKind::Slow, "Running too long", "runs?state=running"),
     (ProblemKind::Queue, "Failures in queues", "jobs#list"),
+    (ProblemKind::Approval, "Waiting for an answer", "runs?state=pending"),
 ];
 /// The page advises spreading out start times if the busiest minute has at least this many starts, and also has far more starts than an
 /// average minute.
@@ -110,11 +112,13 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         count: paused.len(),
         rows: paused.iter().map(|missed| Row::for_pause(request, missed)).collect(),
     }]);
+    // An approval is a request and not a fault, so the headline does not count it.
+    let faults = status.problems.len() - of_kind(ProblemKind::Approval).count();
     let page = Page {
         at: request.clock.exact_html(request.clock.now),
-        needs_attention: !status.problems.is_empty(),
-        verdict: match status.problems.len() as u64 + status.problems_omitted {
-            0 => "The scheduler is healthy.".to_owned(),
+        needs_attention: faults > 0,
+        verdict: match faults as u64 + status.problems_omitted {
+            _ if faults == 0 => "The scheduler is healthy.".to_owned(),
             count if status.problems_omitted > 0 => {
                 format!("{}, {} not listed.", format_count(count, "open problem"), status.problems_omitted)
             }
@@ -167,7 +171,7 @@ impl Row {
 
     fn new(request: &PageRequest, problem: &v1::Problem) -> Self {
         let run = problem.run.map(format_run_id);
-        let is_waiting = problem.kind == ProblemKind::Waiting.as_str();
+        let is_waiting = problem.kind == ProblemKind::Waiting.as_str() || problem.step.is_some();
         let mut actions = Vec::from_iter(
             run.as_ref().map(|run| run_link(request, run, if is_waiting { "Details" } else { "Output" })),
         );
@@ -179,6 +183,10 @@ impl Row {
         };
         if let (Some(task), Some(cause)) = (problem.task, &problem.cause) {
             add_button(true, Call::ChangeCalls, format!("retry-calls {task} {cause}"), "Retry these calls");
+        } else if let (Some(run), Some(step)) = (problem.run, &problem.step) {
+            for (value, text) in [(true, "Approve"), (false, "Reject")] {
+                add_button(true, Call::Answer, format!("answer {}{value}", step_target(run, step)), text);
+            }
         } else if let Some(run) = &run {
             add_button(problem.can_retry, Call::Retry, format!("retry {run}"), "Retry");
             add_button(!problem.can_dismiss, Call::Cancel, format!("cancel {run}"), "Cancel…");
@@ -193,7 +201,7 @@ impl Row {
         add_button(problem.can_dismiss, Call::DismissProblem, format!("dismiss {item}"), "Dismiss");
         let own_task = problem.task.filter(|_| problem.kind != ProblemKind::Queue.as_str());
         Self {
-            id: run.filter(|_| problem.cause.is_none()).unwrap_or(item),
+            id: run.filter(|_| problem.cause.is_none() && problem.step.is_none()).unwrap_or(item),
             name: problem.name.clone(),
             namespace: Some(problem.namespace.clone()).filter(|name| name != DEFAULT_NAMESPACE).unwrap_or_default(),
             link: own_task.map(|task| format!("tasks/{task}")).unwrap_or_default(),

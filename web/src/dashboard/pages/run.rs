@@ -7,6 +7,7 @@ use crate::dashboard::components::{
     output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id},
     renders::PageContent,
     request::PageRequest,
+    steps::render_steps,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -47,6 +48,7 @@ struct Page {
     no_output: &'static str,
     facts: Vec<DetailRow>,
     args: String,
+    steps: Html,
     result: String,
     /// One row for each child run, labelled with the child's worker.
     children: Vec<DetailRow>,
@@ -102,7 +104,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         may_run_again: !run.params.is_empty() && request.is_allowed(Call::Trigger),
         buttons: buttons(request, &run),
         // Parent and child runs get no links to the previous or next run, because the adjacent run numbers belong to child runs.
-        neighbours: Html(match run.parent {
+        neighbours: Html(match run.parent.or(run.subtask_of) {
             Some(parent) => format!("parent: {}", run_link(request, parent)),
             None if run.children.is_some() => String::new(),
             None => neighbour_links(request, id, newest.first(), success.as_ref()),
@@ -123,6 +125,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
             Window::Search(..) => "",
             _ => "The worker has dropped this part of the output.",
         },
+        steps: render_steps(request, &run).await?,
         facts: build_detail_rows(request, &run),
         children: fetch_child_rows(request, &run).await?,
         args: match &run.call {
