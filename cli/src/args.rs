@@ -12,13 +12,15 @@ mod members;
 pub(crate) mod queues;
 mod runs;
 pub(crate) mod sso;
+pub(crate) mod step;
 
 pub(crate) use definitions::{ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTaskArgs};
 pub(crate) use import::{Import, ImportArgs, ImportVerb, KubernetesJobRunMode, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb};
 pub(crate) use runs::{
-    Backfill, CallSelection, Cancel, Dismiss, LedgerArgs, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow, WaitArgs,
+    Answer, Backfill, CallSelection, Cancel, Dismiss, LedgerArgs, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow,
+    WaitArgs,
 };
 
 use crate::flags::{
@@ -104,6 +106,7 @@ pub(crate) fn check_namespace_flag(mut cli: Cli, matches: &clap::ArgMatches) -> 
         | Start
         | Show(_)
         | ClearSpool { .. }
+        | Step(_)
         | Completions { .. } => false,
         _ => true,
     };
@@ -257,6 +260,8 @@ pub(crate) enum Verb {
 
     /// Try failed or cancelled runs again, or start a delayed run now
     Retry(Retry),
+    /// Answer a step that a run waits for, such as an approval
+    Answer(Answer),
     /// Cancel runs that have not ended
     Cancel(Cancel),
     /// Wait until a task or a run has ended
@@ -348,6 +353,13 @@ pub(crate) enum Verb {
         /// The shell
         shell: clap_complete::Shell,
     },
+    /// In a task's script: run a step once, sleep, or wait for an answer or subtasks
+    #[command(
+        subcommand,
+        after_help = "A step that must wait exits with 75. The script must then do the same: use `set -e`.\n\
+        It starts again from the top later, and skips the finished steps."
+    )]
+    Step(step::StepVerb),
 }
 
 #[derive(Args, Debug)]

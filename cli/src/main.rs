@@ -15,6 +15,7 @@ mod input;
 mod machine;
 mod output;
 mod sources;
+mod step;
 mod table;
 mod verbs;
 mod view;

@@ -10,7 +10,7 @@ use unicode_width::UnicodeWidthStr as _;
 /// Maximum width of a cell, in characters; longer cells are cut.
 const CELL_CHARS_MAX: usize = 60;
 /// Columns that are never cut, because users copy their cells into the next command.
-const NAME_COLUMNS: [&str; 5] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER"];
+const NAME_COLUMNS: [&str; 6] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER", "STEP"];
 
 /// A table under construction.
 #[derive(Debug)]

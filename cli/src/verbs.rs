@@ -113,6 +113,7 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
                 verb @ Verb::Import(ImportArgs { verb: Some(ImportVerb::Undo), .. }) => runtime
                     .block_on(connect_and_execute(global, verb))
                     .or_else(|error| runtime.block_on(take_over::undo_without_cluster(error))),
+                Verb::Step(verb) => runtime.block_on(crate::step::execute(&verb)),
                 Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
                 verb => match parent_trace() {
                     Some(trace) => runtime.block_on(with_trace(trace, connect_and_execute(global, verb))),
@@ -258,6 +259,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Revisions(args) => revisions::show_revisions(cluster, &args).await,
         Verb::Run(run) => runs::trigger_run(cluster, &run).await,
         Verb::Retry(runs) => runs::retry(cluster, &runs).await,
+        Verb::Answer(args) => runs::answer(cluster, args).await,
         Verb::Resolve(resolve) => runs::resolve_lost_runs(cluster, &resolve).await,
         Verb::Cancel(runs) => runs::cancel(cluster, &runs).await,
         Verb::Backfill(backfill) => runs::backfill(cluster, &backfill).await,
@@ -299,7 +301,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Audit(args) => audit::audit(cluster, &args).await,
         Verb::Ui(args) => ui::run_ui_command(cluster, &args).await,
         // These verbs do not need the current cluster, so `execute` has already handled them.
-        Verb::Completions { .. } | Verb::Context(_) | Verb::Login(_) => Ok(()),
+        Verb::Completions { .. } | Verb::Context(_) | Verb::Login(_) | Verb::Step(_) => Ok(()),
     }
 }
 

@@ -496,6 +496,21 @@ impl Cluster {
         self.enqueue(&[flags, &["--"], &argv].concat()).await
     }
 
+    /// Enqueues a shell script that has one try, runs in the cluster's folder and can call `schedcli`. Returns the id of its first run.
+    ///
+    /// # Errors
+    /// As [`Cluster::enqueue`].
+    pub async fn enqueue_script(&self, flags: &[&str], script: &str) -> Result<String> {
+        // The worker's `PATH` leads to `schedcli`, unless the build is in a folder that the users of commands cannot enter.
+        let (program, copy) = (binaries::path("schedcli")?, self.file("schedcli"));
+        if !copy.starts_with(binaries::folder()?) && !copy.exists() {
+            std::fs::copy(program, copy)?;
+        }
+        let script = format!("cd {:?}; PATH=$PWD:$PATH\n{script}", self.folder());
+        let task = self.enqueue(&[flags, &["--tries", "1", "--", "/bin/sh", "-c", &script]].concat()).await?;
+        Ok(format!("{task}:1"))
+    }
+
     /// Repeats a command until the document that it prints satisfies a condition, and returns that document.
     ///
     /// # Errors

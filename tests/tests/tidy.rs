@@ -448,6 +448,7 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
                 "secret",
                 "workers",
                 "queues",
+                "step",
             ];
             let parts = if groups.contains(&words[at]) { 2 } else { 1 };
             let verb = words[at..].iter().take(parts).take_while(|word| is_verb(word));

@@ -53,7 +53,7 @@ use attempt::AttemptRunner;
 use detached::DetachedAttempts;
 use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
-    MailOptions, NodeQueueExecutor,
+    MailOptions, NodeQueueExecutor, StepServer,
 };
 use host::LocalAttemptHost;
 use journal::{Journal, JournalError, JournalOptions};
@@ -178,11 +178,17 @@ impl Worker {
         options: WorkerOptions,
         credentials: impl Into<WorkerCredentials>,
     ) -> Result<WorkerHandle, WorkerError> {
-        start(options, Arc::new(GrpcDialer::new(credentials)), JournalOptions::default())
+        let dialer = GrpcDialer::new(credentials);
+        start(options, Arc::new(dialer.clone()), Some(dialer), JournalOptions::default())
     }
 }
 
-fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions) -> Result<WorkerHandle, WorkerError> {
+fn start(
+    options: WorkerOptions,
+    dial: Arc<dyn Dialer>,
+    step_dialer: Option<GrpcDialer>,
+    journal: JournalOptions,
+) -> Result<WorkerHandle, WorkerError> {
     if !(1..=WORKER_SLOTS_MAX).contains(&options.slots) {
         return Err(WorkerError::Slots(options.slots));
     }
@@ -226,7 +232,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let cluster = options.mail.cluster.clone();
     let clock = options.clock;
     let (known_cluster, cluster_id) = watch::channel(String::new());
-    let runner = AttemptRunner {
+    let mut runner = AttemptRunner {
         executors: Executors {
             command: CommandExecutor::new(
                 BaseEnvironment::from_environment(),
@@ -255,6 +261,13 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         outside,
         tracer: options.tracer,
     };
+    let mut background = orphans::start_reaper();
+    if let Some(dialer) = step_dialer.filter(|_| runner.rules.allow_actions.allows("command")) {
+        // Start even without steps, because another command may be the one that frees a full disk.
+        let server = StepServer::start(&dir, dialer, runner.outside.clone(), &mut background);
+        runner.executors.command.steps =
+            server.inspect_err(|error| tracing::warn!(%error, "commands cannot use steps")).ok();
+    }
     let identity = Identity {
         name: options.name,
         node: options.node,
@@ -293,7 +306,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
     });
-    Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _orphans: orphans::start_reaper() })
+    Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _background: background })
 }
 
 /// Returns the attempts to adopt after a restart, and adds them to `recovered`. Also returns the tokens of finished attempts whose files
@@ -333,7 +346,7 @@ pub struct WorkerHandle {
     status: watch::Receiver<WorkerStatus>,
     task: JoinHandle<()>,
     supervision: Option<SupervisorManager>,
-    _orphans: JoinSet<()>,
+    _background: JoinSet<()>,
 }
 
 impl WorkerHandle {

@@ -82,6 +82,25 @@ pub(crate) struct Retry {
     pub(crate) runs: RunIdsArgs,
     #[command(flatten)]
     pub(crate) calls: CallSelection,
+    /// Forget this step and all later steps, so that they run again; also for a suspended run
+    #[arg(long, value_name = "NAME", conflicts_with = "many")]
+    pub(crate) from: Option<String>,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  schedcli answer migrate approval no")]
+pub(crate) struct Answer {
+    /// The run, as TASK:NUMBER; giving only a task selects its oldest unfinished run; a job needs --key
+    #[arg(value_name = "RUN|TASK")]
+    pub(crate) what: String,
+    /// Name of the step
+    pub(crate) name: String,
+    /// JSON, yes or no; any other text is a string
+    #[arg(default_value = "true", allow_negative_numbers = true)]
+    pub(crate) value: String,
+    /// Answer the job's call with this key
+    #[arg(long, value_name = "K")]
+    pub(crate) key: Option<String>,
 }
 
 #[derive(Args, Debug)]

@@ -3,7 +3,8 @@
 use super::order::sort_upstream_first;
 use super::{CommandContext, TaskOrRun, alerts, calls, confirm, fetch_list, require_terminal, to_core_run_id};
 use crate::args::{
-    Backfill, Cancel, DeleteHistory, Dismiss, Format, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow, WaitArgs,
+    Answer, Backfill, Cancel, DeleteHistory, Dismiss, Format, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow,
+    WaitArgs,
 };
 use crate::error::{CliError, REFUSED};
 use crate::flags::request_field_usage_error;
@@ -14,7 +15,7 @@ use sched_client::{ClientError, LogsQuery, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::show::{Instant, State, decode_task_spec, format_run_id};
+use sched_proto::show::{Instant, State, answer_to_json, decode_task_spec, format_run_id};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -52,6 +53,16 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
     if calls::sweep(cluster, &words, &args.calls, v1::CallChange::Retry, true).await? {
         return Ok(());
     }
+    if args.from.is_some() {
+        use v1::RunState::{Failed, Pending, Terminated};
+        let mut requests = Vec::new();
+        for word in &words {
+            let run = Some(to_wire::run_id(cluster.resolve_run(word, &[Failed, Terminated, Pending]).await?));
+            requests.push((word, v1::RetryRequest { request: None, run, from: args.from.clone() }));
+        }
+        let (replies, outcome) = cluster.call_for_each(requests.into_iter()).await;
+        return cluster.print(&replies[..], format_run_handles).and(outcome);
+    }
     for word in &mut words {
         if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
             let pending = super::newest_runs(client, &task, &[v1::RunState::Pending], PAGE_ITEMS_MAX).await?;
@@ -62,6 +73,23 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
         }
     }
     change_runs(cluster, &words, v1::RunChange::Retry, None).await
+}
+
+pub(super) async fn answer(
+    cluster: &CommandContext,
+    Answer { what, name, value, key }: Answer,
+) -> Result<(), CliError> {
+    let (run, task) = match cluster.resolve_task_or_run(&what).await? {
+        TaskOrRun::Run(_) if key.is_some() => return Err(CliError::usage("--key: expected a job, not a run")),
+        TaskOrRun::Run(run) => (Some(to_wire::run_id(run)), None),
+        TaskOrRun::Task(task) => (None, Some(to_wire::task_ref(&task))),
+    };
+    let request = v1::AnswerRequest { request: None, run, task, key, name, value_json: answer_to_json(&value) };
+    let reply = cluster.client.call(request).await?;
+    for warning in &reply.warnings {
+        output::print_warning(warning);
+    }
+    cluster.print_one(&reply, format_run_handles)
 }
 
 pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {
@@ -355,7 +383,7 @@ where
             return Ok(waited);
         }
         if let Some(run) = waited.run
-            && run.pending() == v1::Pending::Delayed
+            && matches!(run.pending(), v1::Pending::Delayed | v1::Pending::Suspended)
             && run.attempts_count != reported
         {
             reported = run.attempts_count;

@@ -143,9 +143,25 @@ pub(super) async fn get(cluster: &CommandContext, args: &TaskOrRunArg) -> Result
                 }
                 _ => Vec::new(),
             };
-            cluster.print(&details, |details| view::run_details(details, &children))
+            let mut step_list = Vec::new();
+            if details.run.as_ref().is_some_and(|run| run.steps > 0) {
+                let (run, brief) = (Some(to_wire::run_id(run)), cluster.global.output.is_human_readable());
+                step_list = cluster.client.call(v1::ListStepsRequest { run, brief }).await?.steps;
+            }
+            cluster.print(&RunWithSteps { details, step_list }, |run| {
+                view::run_details(&run.details, &children, &run.step_list)
+            })
         }
     }
+}
+
+/// A run as `get` prints it. The run's own field `steps` is the number of its steps.
+#[derive(serde::Serialize)]
+struct RunWithSteps {
+    #[serde(flatten)]
+    details: v1::GetRunReply,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    step_list: Vec<v1::Step>,
 }
 
 /// Returns the task states that a value of `--state` can match.

@@ -47,10 +47,11 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
     ];
     for problem in &status.problems {
         let (id, text) = (&problem.id, super::time::localize(&problem.sentence()));
+        let label = if problem.step.is_some() { "APPROVAL" } else { "PROBLEM" };
         rows.push(match problem.namespace.as_str() {
             "" => ("ALARM", Some(text)),
-            DEFAULT_NAMESPACE => ("PROBLEM", Some(format!("{text} ({id})"))),
-            namespace => ("PROBLEM", Some(format!("{text} ({id} in {namespace})"))),
+            DEFAULT_NAMESPACE => (label, Some(format!("{text} ({id})"))),
+            namespace => (label, Some(format!("{text} ({id} in {namespace})"))),
         });
     }
     rows.push(("PROBLEM", (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted))));

@@ -4,7 +4,7 @@ use super::{format_key_values, or_dash, time};
 use crate::table::Table;
 use sched_client::v1::{self, RunState};
 use sched_core::text::shortened_to;
-use sched_proto::show::{Instant, State, format_memory, format_run_id, params_by_key};
+use sched_proto::show::{Instant, State, format_memory, format_run_id, params_by_key, select_steps};
 
 fn format_run_state(run: &v1::Run) -> String {
     let state = State(run.state());
@@ -111,8 +111,26 @@ pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
     })
 }
 
-/// Shows one run, with its children.
-pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> String {
+/// Formats the steps of a run. The last column has the prompt of a wait, or the first subtasks of a gather, beginning with failed ones.
+fn format_steps(run: &v1::Run, steps: &[v1::Step]) -> String {
+    let (shown, now) = (select_steps(steps), time::now().as_millis());
+    let rest = if shown.len() < steps.len() { "-o json also shows the earlier steps\n" } else { "" };
+    let table = Table::format(["STEP", "KIND", "STATE", "FOR", "DETAILS", "ABOUT"], shown, |step| {
+        let subtasks = Vec::from_iter(step.subtasks.iter().filter_map(|subtask| subtask.run.map(format_run_id)));
+        [
+            step.name.clone(),
+            State(step.kind()).to_string(),
+            State(step.state()).to_string(),
+            time::format_duration(step.lasted_until(run, now).abs_diff(step.started_at_unix_ms)),
+            step.summary(|at| time::format_instant_without_weekday(at, &run.zone)),
+            format!("{}{}", step.prompt, subtasks.join(" ")),
+        ]
+    });
+    format!("\n{table}{rest}")
+}
+
+/// Shows one run, with its children and steps.
+pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run], steps: &[v1::Step]) -> String {
     let run = &details.run.clone().unwrap_or_default();
     let params: Vec<_> = params_by_key(&run.params).iter().map(|(key, value)| format!("{key}={value}")).collect();
     let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
@@ -124,7 +142,7 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
     let mut text = format_key_values(&[
         ("run", run.id.map(format_run_id)),
         ("name", run.task_name.clone()),
-        ("parent", run.parent.map(format_run_id)),
+        ("parent", run.parent.or(run.subtask_of).map(format_run_id)),
         ("needs", Some(Vec::from_iter(run.needs.iter().copied().map(format_run_id)).join(" "))),
         ("follows", run.follows.map(format_run_id)),
         ("state", Some(format_run_state(run))),
@@ -173,6 +191,9 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
             ]
         }));
     }
+    if !steps.is_empty() {
+        text.push_str(&format_steps(run, steps));
+    }
     if !run.attempts.is_empty() {
         text.push('\n');
         text.push_str(&Table::format(["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"], &run.attempts, |attempt| {
@@ -210,7 +231,7 @@ mod tests {
     #[test]
     fn large_arguments_and_results_are_cut() {
         let large = || vec![b'x'; 400_000].into();
-        let text = run_details(&v1::GetRunReply { args: large(), result: large(), ..Default::default() }, &[]);
+        let text = run_details(&v1::GetRunReply { args: large(), result: large(), ..Default::default() }, &[], &[]);
         assert_eq!(text.matches("x… (400000 bytes; -o json shows all)").count(), 2);
         assert!(text.len() < 3 * VALUE_CHARS_MAX);
     }

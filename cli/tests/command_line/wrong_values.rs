@@ -81,6 +81,8 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("", "output", "status", "xml", "yaml"),
     invalid_name_case("", "namespace", "enqueue --sample ok"),
     invalid_case("", "deadline", "status", "soon", DURATION),
+    // Steps.
+    invalid_case("step wait", "timeout", "approval", "soon", DURATION),
     // Schedules.
     enqueue_case("at", "--sample ok", "noon", INSTANT),
     enqueue_case("in", "--sample ok", "soon", DURATION),

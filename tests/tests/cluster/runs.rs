@@ -241,3 +241,40 @@ fn ensure_code(ran: cli::CliOutput, code: i32) -> Result<()> {
     ensure!(ran.code == code, "expected exit code {code}: {ran}");
     Ok(())
 }
+
+#[test]
+fn steps_are_listed_answered_and_repeated() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (program, log) = (sched_tests::binaries::path("schedcli")?, cluster.file("steps"));
+        let script = r#"for name in dump check; do "$0" step run $name -- /bin/sh -c "echo $name >> $1"; done
+            "$0" step wait approval --timeout 1h --prompt 'Migrate now?'
+            "$0" step wait region --text --timeout 1h"#;
+        let paths = [program.display().to_string(), log.display().to_string()];
+        cluster.enqueue(&["--name", "migrate", "--", "/bin/sh", "-ec", script, &paths[0], &paths[1]]).await?;
+        let is_suspended = |run: &serde_json::Value| run["pending"] == "suspended";
+        cluster.wait_for_run("migrate", EVENT_TIMEOUT, is_suspended).await?;
+        let shown = cluster.cli_ok(&["get", "migrate:1"]).await?;
+        ensure!(
+            ["(suspended)", "approval  wait  open", "Migrate now?"].iter().all(|part| shown.contains(part)),
+            "{shown}"
+        );
+        let status = cluster.cli_ok(&["status"]).await?;
+        ensure!(status.contains("APPROVAL") && !status.contains("PROBLEM"), "{status}");
+        cluster.cli_ok(&["check"]).await?;
+
+        ensure!(cluster.cli_ok(&["retry", "migrate", "--from", "check"]).await? == "1:1\n");
+        cluster.wait_for_run("migrate", EVENT_TIMEOUT, is_suspended).await?;
+        ensure!(std::fs::read_to_string(&log)? == "dump\ncheck\ncheck\n");
+
+        let early = cluster.cli(&["answer", "migrate:1", "region", "eu west"]).await?;
+        ensure!(early.code == 0 && early.stderr.contains("warning"), "{early}");
+        cluster.cli_fails(&["answer", "migrate", "region", "-1"], REFUSED, &[]).await?;
+        ensure!(cluster.cli(&["answer", "migrate", "approval", "n"]).await?.stderr.contains("only yes or no"));
+        cluster.cli_fails(&["answer", "1:1", "approval", "--key", "k"], 2, &["--key"]).await?;
+        ensure!(cluster.cli_ok(&["answer", "migrate", "approval"]).await? == "1:1\n");
+        let run = cluster.wait_for_state("1:1", "FINISHED", EVENT_TIMEOUT).await?;
+        let steps = &run["step_list"];
+        ensure!(steps[2]["value_json"] == "true" && steps[3]["value_json"] == "\"eu west\"", "{run}");
+        Ok(())
+    });
+}

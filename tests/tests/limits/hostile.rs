@@ -96,6 +96,9 @@ fn check_files_private(folder: &Path, of_tasks: &Path) -> Result<usize> {
         }
         if path.is_dir() {
             files += check_files_private(&path, of_tasks)?;
+        } else if path.ends_with("worker/steps.sock") {
+            // Commands of all users connect to it, and need a ticket.
+            ensure!(mode(&path)? == 0o666);
         } else if path.exists() {
             // RocksDB may have deleted a file meanwhile.
             ensure!(mode(&path)? == 0o600, "{}: {:o}", path.display(), mode(&path)?);

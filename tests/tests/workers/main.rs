@@ -8,3 +8,4 @@ mod jobs;
 mod lifecycle;
 mod local;
 mod restarts;
+mod steps;

@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 /// Environment variables that start with `SCHED_` but must not be reported as unknown settings. They configure the command line, hold
 /// credentials, or are passed to task processes.
-const NON_SETTING_VARIABLES: [&str; 22] = [
+const NON_SETTING_VARIABLES: [&str; 24] = [
     "SCHED_CONFIG",
     "SCHED_ENDPOINT",
     "SCHED_OUTPUT",
@@ -25,6 +25,8 @@ const NON_SETTING_VARIABLES: [&str; 22] = [
     "SCHED_AFTER_SCHEDULED_AT",
     "SCHED_RESULT",
     "SCHED_INPUTS",
+    "SCHED_STEPS",
+    "SCHED_STEP_KEY",
     "SCHED_NODE",
     "SCHED_WORKER",
     "SCHED_IMAGE",

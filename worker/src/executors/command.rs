@@ -3,6 +3,7 @@
 
 use super::not_started::StartPlace;
 use super::process::ProcessGroup;
+use super::steps::{SUSPENDED_FILE, StepServer};
 use super::{Outcome, not_started, secrets};
 use crate::WorkerClock;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
@@ -77,13 +78,20 @@ pub struct BaseEnvironment {
 }
 
 impl BaseEnvironment {
-    /// Reads `PATH` and `LANG` from the daemon's environment, with a default for each.
+    /// Reads `PATH` and `LANG` from the daemon's environment, with a default for each. If `schedcli` is in the daemon's folder, `PATH`
+    /// gets that folder too, so that scripts with steps work without an installation.
     pub fn from_environment() -> Self {
         let get = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        Self {
-            path: get("PATH").unwrap_or_else(|| "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into()),
-            lang: get("LANG").unwrap_or_else(|| "C.UTF-8".into()),
+        let mut path =
+            get("PATH").unwrap_or_else(|| "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into());
+        if let Some(dir) = std::env::current_exe().unwrap_or_default().parent()
+            && dir.join("schedcli").exists()
+            && !std::env::split_paths(&path).any(|known| known == dir)
+        {
+            path.push(":");
+            path.push(dir);
         }
+        Self { path, lang: get("LANG").unwrap_or_else(|| "C.UTF-8".into()) }
     }
 }
 
@@ -95,6 +103,8 @@ pub struct CommandExecutor {
     supervision: Option<SupervisorManager>,
     outside: Arc<DetachedAttempts>,
     clock: WorkerClock,
+    /// Gives commands access to their steps.
+    pub(crate) steps: Option<Arc<StepServer>>,
 }
 
 impl CommandExecutor {
@@ -107,7 +117,7 @@ impl CommandExecutor {
         outside: Arc<DetachedAttempts>,
         clock: WorkerClock,
     ) -> Self {
-        Self { surroundings, users: Arc::new(users), supervision, outside, clock }
+        Self { surroundings, users: Arc::new(users), supervision, outside, clock, steps: None }
     }
 
     pub(super) async fn run(
@@ -167,7 +177,7 @@ impl CommandExecutor {
             ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
             _ => Outcome {
                 ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
-                ..Self::outcome_from_process_end(&record.job, action, ended)
+                ..self.outcome_from_process_end(&record.job, action, ended)
             },
         }
     }
@@ -187,7 +197,7 @@ impl CommandExecutor {
             }
             _ => (None, false),
         };
-        let mut outcome = Self::outcome_from_process_end(job, action, ended);
+        let mut outcome = self.outcome_from_process_end(job, action, ended);
         let Some(Verdict::Failure { reason }) = outcome.verdict.as_mut().filter(|_| is_suspect) else {
             return outcome;
         };
@@ -208,7 +218,7 @@ impl CommandExecutor {
         outcome
     }
 
-    fn outcome_from_process_end(job: &Job, action: &CommandAction, ended: ProcessOutcome) -> Outcome {
+    fn outcome_from_process_end(&self, job: &Job, action: &CommandAction, ended: ProcessOutcome) -> Outcome {
         let program = action.argv.first().map_or("", String::as_str);
         let outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
@@ -222,6 +232,13 @@ impl CommandExecutor {
             }
             (ProcessEnd::Exited(status), Some(why)) => {
                 Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(shell_exit_code(status))
+            }
+            // Neither the task's success codes nor cron's rule, which looks at the reason, may turn a suspension into a success.
+            (ProcessEnd::Exited(status), None)
+                if status.code() == Some(SNOOZE_CODE)
+                    && self.outside.results.path(job.token).join(SUSPENDED_FILE).exists() =>
+            {
+                Outcome::snooze(SNOOZE_MS, "waits for a step").with_code(SNOOZE_CODE)
             }
             (ProcessEnd::Exited(status), None) => {
                 outcome_from_status(status, &action.success_codes, &action.limits.unwrap_or_default())
@@ -352,6 +369,7 @@ impl CommandExecutor {
             all.push((name.into(), OsString::from_vec(value)));
         }
         all.extend(run_identity_env_vars(job).into_iter().map(owned));
+        all.extend(self.steps.as_ref().and_then(|steps| steps.variable(job)));
         let paths = path_variables(job, &self.outside.results.path(job.token));
         all.extend(paths.into_iter().map(|(name, path)| (name.into(), path.into())));
         Ok(all)

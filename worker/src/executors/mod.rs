@@ -13,6 +13,7 @@ mod not_started;
 mod process;
 mod sample;
 mod secrets;
+mod steps;
 mod written;
 
 pub use command::{BaseEnvironment, CommandExecutor};
@@ -24,6 +25,7 @@ pub(crate) use kubernetes::PodWaitReasons;
 pub use kubernetes::api::{Api as KubernetesApi, ApiError as KubernetesError};
 pub(crate) use mail::read_certificates;
 pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id};
+pub(crate) use steps::StepServer;
 
 use super::output::OutputWriter;
 use super::stop::{StopCause, StopSignal};

@@ -325,7 +325,7 @@ impl WorkerHarness {
         let mut options = worker_options(slots, dir.path(), follows);
         options.labels.insert("zone".to_owned(), "x".to_owned());
         let (tx, streams) = mpsc::channel(16);
-        let worker = start(options, Arc::new(Network(tx)), journal).unwrap();
+        let worker = start(options, Arc::new(Network(tx)), None, journal).unwrap();
         Self { worker, leader, streams, dir }
     }
 

@@ -10,12 +10,14 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use sched_core::text::format_error_chain;
+use sched_proto::convert::{failure_from_status, is_retryable};
 use sched_proto::metadata::WORKER_RELAY_KEY;
+use sched_proto::v1::{self, scheduler_client::SchedulerClient};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_trust::{TrustAnchor, UntrustedServerError};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -44,6 +46,11 @@ const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 const HTTP2_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Maximum number of batches that wait to be sent. It is small, so that further messages accumulate into larger batches.
 const SEND_QUEUE_CAPACITY: usize = 2;
+
+/// Environment variable through which `schedcli step` reaches the worker of its command: a ticket, a colon, and the path of a socket.
+pub const STEPS_VARIABLE: &str = "SCHED_STEPS";
+/// Maximum size of a request on that socket. It has room for the largest gather.
+pub const STEP_REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// An open stream.
 pub struct OpenLeaderStream {
@@ -84,12 +91,34 @@ struct DialState {
     silent: BTreeMap<String, Instant>,
     /// The last failure reason for each address. The map is cleared when a session starts.
     failures: BTreeMap<String, String>,
+    /// The connection of the current session, for as long as its stream is open.
+    session: Weak<Service>,
 }
 
 impl GrpcDialer {
     /// Returns a dialler with these credentials.
     pub fn new(credentials: impl Into<WorkerCredentials>) -> Self {
         Self { credentials: credentials.into(), known: Arc::default() }
+    }
+
+    /// Writes a step over the connection of the session, so with the same credentials and through the same relay. Returns `None` if the
+    /// call must be repeated later.
+    ///
+    /// # Errors
+    /// Returns the message of a final rejection.
+    pub async fn write_step(&self, request: v1::WriteStepRequest) -> Result<Option<v1::WriteStepReply>, String> {
+        let Some(service) = self.known.lock().session.upgrade() else { return Ok(None) };
+        let mut client =
+            SchedulerClient::new(Arc::unwrap_or_clone(service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        client.write_step(request).await.map(|reply| Some(reply.into_inner())).or_else(|status| {
+            let is_final = match status.code() {
+                // The next connection reads the credentials again.
+                Code::Unauthenticated => false,
+                Code::Unimplemented | Code::OutOfRange => true,
+                _ => failure_from_status(&status).is_some_and(|failure| !is_retryable(failure.kind())),
+            };
+            if is_final { Err(status.message().to_owned()) } else { Ok(None) }
+        })
     }
 
     /// Logs a connection failure, and returns `reason`. The worker keeps dialling, so a failure is logged only if it differs from the
@@ -164,11 +193,12 @@ impl GrpcDialer {
         }
     }
 
-    /// Updates the dialler's state from a message that `address` sent. A welcome clears the recorded failures, and a redirect is
-    /// remembered.
-    fn observe_message(&self, address: &str, message: &pb::ToWorker) {
+    /// Updates the dialler's state from a message that `address` sent. A welcome clears the recorded failures, and marks the connection
+    /// of the session. A redirect is remembered.
+    fn observe_message(&self, address: &str, service: &Arc<Service>, message: &pb::ToWorker) {
         if message.welcome.is_some() {
             self.known.lock().failures.clear();
+            self.known.lock().session = Arc::downgrade(service);
         }
         if let Some(redirect) = &message.redirect {
             self.known.lock().hint = Some((redirect.leader.clone(), address.to_owned()));
@@ -206,12 +236,13 @@ impl Connection for GrpcConnection {
             if is_relayed {
                 request.metadata_mut().insert(WORKER_RELAY_KEY, MetadataValue::from_static("1"));
             }
+            let shared = Arc::new(service.clone());
             let mut client = WorkerGatewayClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
             let (what, reason) = match timeout(OPEN_TIMEOUT, client.connect(request)).await {
                 Ok(Ok(response)) => {
                     let rx = response.into_inner().map(move |item| {
                         let message = item.map_err(|status| describe_status(&status))?;
-                        dialler.observe_message(&address, &message);
+                        dialler.observe_message(&address, &shared, &message);
                         Ok(message)
                     });
                     return Ok(OpenLeaderStream { tx, rx: rx.boxed() });

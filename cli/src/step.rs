@@ -1,0 +1,207 @@
+//! `schedcli step`: the steps of a shell script.
+//!
+//! The verb talks only to the worker that has started the script, so it needs no address and no token. `executors/steps.rs` in the worker
+//! describes the protocol.
+
+use crate::args::step::StepVerb;
+use crate::error::CliError;
+use crate::flags::parse_key_value;
+use crate::{input, output};
+use prost::Message as _;
+use sched_client::v1::write_step_request::Action;
+use sched_client::v1::{self, StepState};
+use sched_client::worker::link::{STEP_REQUEST_BYTES_MAX, STEPS_VARIABLE};
+use sched_core::limits::STEP_VALUE_BYTES_MAX;
+use sched_proto::show::answer_to_json;
+use serde_json::json;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Exit code with which the script gives up its slot.
+const SUSPENDED: u8 = 75;
+/// Exit code of a wait without an answer, as with the program `timeout`.
+const TIMED_OUT: u8 = 124;
+/// The flag of Linux, the only system with workers. `libc` lacks it on other systems.
+const O_PATH: i32 = 1 << 21;
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) async fn execute(verb: &StepVerb) -> Result<(), CliError> {
+    use StepVerb::{Gather, Run, Sleep, Wait};
+    let (Run { name, .. } | Sleep { name, .. } | Wait { name, .. } | Gather { name, .. }) = verb;
+    let request = v1::WriteStepRequest { name: name.clone(), retry: Some(true), ..Default::default() };
+    let mut writer = StepWriter { request, caller: rand::random() };
+    match writer.execute(verb).await {
+        Ok(0) => Ok(()),
+        Ok(code) => Err(CliError::AlreadyReported(code)),
+        Err(error) => Err(CliError::Usage(format!("step {name:?}: {error}"))),
+    }
+}
+
+/// Every error exits with 2, so that a script can tell it from the answer `false`.
+type StepResult<T> = Result<T, Box<dyn std::error::Error>>;
+
+struct StepWriter {
+    request: v1::WriteStepRequest,
+    /// Lets the worker tell a repeated request from a second use of the name.
+    caller: u64,
+}
+
+impl StepWriter {
+    /// Carries out a step, and returns the exit code.
+    async fn execute(&mut self, verb: &StepVerb) -> StepResult<u8> {
+        let action = match verb {
+            StepVerb::Run { .. } => Action::Start(true),
+            StepVerb::Sleep { duration, .. } => Action::SleepMs(*duration),
+            StepVerb::Wait { timeout, prompt, text, .. } => {
+                self.request.boolean = !text;
+                self.request.prompt = prompt.clone().unwrap_or_default();
+                Action::TimeoutMs(*timeout)
+            }
+            StepVerb::Gather { task, items, .. } => Action::Gather(subtasks(task, items.clone())?),
+        };
+        let reply = self.write(action).await?;
+        // Print nothing, because a task with `like_cron` would mail it.
+        let Some(step) = reply.step.filter(|_| !reply.must_suspend) else { return Ok(SUSPENDED) };
+        let text = serde_json::from_str::<String>(&step.value_json);
+        match (verb, step.state()) {
+            (StepVerb::Gather { .. }, state) => {
+                for (index, subtask) in step.subtasks.iter().enumerate() {
+                    writeln!(io::stdout(), "{}", subtask.result.trim_end_matches('\n'))?;
+                    if subtask.state() == StepState::Failed {
+                        let v1::RunId { task, number } = subtask.run.unwrap_or_default();
+                        output::print_warning(&format!(
+                            "item {} (run {task}:{number}) failed: {}",
+                            index + 1,
+                            subtask.error
+                        ));
+                    }
+                }
+                return Ok((state != StepState::Finished).into());
+            }
+            (_, StepState::Failed) => return Err(step.error.into()),
+            (StepVerb::Run { .. }, StepState::Finished) => output::write(text.unwrap_or_default().as_bytes())?,
+            (StepVerb::Run { command, keep_result, .. }, _) => return self.run(command, *keep_result).await,
+            (StepVerb::Wait { default, text: takes_text, .. }, state) => {
+                let answer =
+                    if state == StepState::TimedOut { default.clone() } else { Some(text.unwrap_or(step.value_json)) };
+                let Some(answer) = answer else {
+                    output::print_warning(&format!("step {:?} timed out", step.name));
+                    return Ok(TIMED_OUT);
+                };
+                if *takes_text {
+                    writeln!(io::stdout(), "{answer}")?;
+                } else if answer_to_json(&answer) != "true" {
+                    // An early answer can be anything, and only a yes approves.
+                    let by = if step.by.is_empty() { "the timeout" } else { &step.by };
+                    output::print_warning(&format!("step {:?} was rejected by {by}", step.name));
+                    return Ok(1);
+                }
+            }
+            (StepVerb::Sleep { .. }, _) => {}
+        }
+        Ok(0)
+    }
+
+    /// Runs the step's command, stores its outcome, and returns its exit code.
+    async fn run(&mut self, argv: &[OsString], keep_result: bool) -> StepResult<u8> {
+        let began = Instant::now();
+        let outcome = run_command(&self.request.name, argv, keep_result);
+        self.request.ran_ms = began.elapsed().as_millis() as u64;
+        let action = match &outcome {
+            Ok((0, value)) => Action::ValueJson(value.clone()),
+            Ok((code, _)) => {
+                // The end of the output reaches the alert.
+                let (name, run) = (&self.request.name, std::env::var("SCHED_RUN")?);
+                output::print_warning(&format!("step {name:?} has failed; `schedcli retry {run}` continues there"));
+                Action::Error(format!("exit code {code}"))
+            }
+            Err(error) => Action::Error(error.to_string()),
+        };
+        self.write(action).await?;
+        Ok(outcome?.0)
+    }
+
+    /// Sends a request until it gets a reply. If the worker or the cluster stays away, the lease or the time limit ends the script.
+    async fn write(&mut self, action: Action) -> StepResult<v1::WriteStepReply> {
+        let variable = std::env::var(STEPS_VARIABLE).unwrap_or_default();
+        let (ticket, path) = variable.split_once(':').ok_or(
+            "steps work only in a task's command, and not in a container, another step, or a run started without the cluster",
+        )?;
+        self.request.action = Some(action);
+        let mut request = format!("{ticket} {} ", self.caller).into_bytes();
+        self.request.encode_length_delimited(&mut request)?;
+        if request.len() > STEP_REQUEST_BYTES_MAX {
+            return Err("the items are too large".into());
+        }
+        loop {
+            let socket =
+                File::options().read(true).custom_flags(O_PATH).open(path).map_err(CliError::usage_of(path))?;
+            match exchange(&socket, &request).unwrap_or_default().split_first() {
+                Some((b'-', message)) => return Err(String::from_utf8_lossy(message).into_owned().into()),
+                Some((_, reply)) => {
+                    if let Ok(reply) = v1::WriteStepReply::decode_length_delimited(reply) {
+                        return Ok(reply);
+                    }
+                }
+                None => {}
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Sends one request. It connects through `/proc`, because the socket's own path may exceed the 108 bytes of an address.
+fn exchange(socket: &File, request: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
+    stream.write_all(request)?;
+    stream.shutdown(Shutdown::Write)?;
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply)?;
+    Ok(reply)
+}
+
+/// Returns the exit code of a command, and the step's value as JSON.
+fn run_command(name: &str, argv: &[OsString], keep_result: bool) -> StepResult<(u8, String)> {
+    let mut child = Command::new(&argv[0])
+        .args(&argv[1..])
+        .env("SCHED_STEP_KEY", format!("{}/{name}", std::env::var("SCHED_RUN")?))
+        .env_remove(STEPS_VARIABLE)
+        .stdout(if keep_result { Stdio::piped() } else { Stdio::inherit() })
+        .spawn()
+        .map_err(CliError::usage_of(argv[0].display()))?;
+    let mut kept = None;
+    if let Some(mut pipe) = child.stdout.take() {
+        let head = input::read_past_limit(&mut pipe, STEP_VALUE_BYTES_MAX as u64)?;
+        io::copy(&mut head.as_slice().chain(pipe), &mut io::stdout())?;
+        kept = Some(head);
+    }
+    let status = child.wait()?;
+    let code = status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8;
+    match kept.filter(|_| code == 0).map(String::from_utf8).transpose().map(|text| json!(text).to_string()) {
+        Ok(value) if value.len() <= STEP_VALUE_BYTES_MAX => Ok((code, value)),
+        _ => Err("--keep-result needs UTF-8 text of at most 64 KiB".into()),
+    }
+}
+
+fn subtasks(task: &str, mut items: Vec<String>) -> StepResult<v1::NewSubtasks> {
+    if items.is_empty() {
+        items = io::stdin().lines().collect::<Result<_, _>>()?;
+    }
+    let mut calls = Vec::new();
+    for mut item in items.into_iter().filter(|item| !item.is_empty()) {
+        if !item.starts_with('{') {
+            let (key, value) = parse_key_value(&item)?;
+            item = json!({ key: value }).to_string();
+        }
+        calls.push(v1::NewCall { job: task.to_owned(), args: item.into(), ..Default::default() });
+    }
+    Ok(v1::NewSubtasks { calls })
+}

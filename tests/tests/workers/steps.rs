@@ -1,0 +1,177 @@
+//! Shell scripts with `schedcli step`.
+
+use crate::lifecycle::start_worker;
+use anyhow::{Result, ensure};
+use sched_tests::load::hostile::token;
+use sched_tests::{Cluster, Plan, Worker, cli, eventually, scenario};
+use std::fs;
+use std::time::Duration;
+
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(180);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Each `gate` holds the script between two steps, until the test opens it.
+const ORDER: &str = r#"set -e
+gate() { touch at-$1; until [ -e open-$1 ]; do sleep 0.05; done; }
+receipt=$(schedcli step run charge --keep-result -- sh -c 'echo "${SCHED_STEP_KEY#$SCHED_RUN}" >>effects; echo "r \"7\""')
+gate 1
+answer=$(schedcli step wait approval --text --timeout 1h --prompt 'Ship it?')
+gate 2
+schedcli step sleep pause 1s
+gate 3
+labels=$(printf 'N=1\n{"N": "2"}\n' | schedcli step gather labels label)
+gate 4
+schedcli step run ship -- echo $receipt $answer $labels >>effects
+"#;
+
+/// Creates the task `label`, which the task `order` may start. It fails for `N=0`.
+async fn create_subtask(cluster: &Cluster) -> Result<()> {
+    let flags =
+        ["--name", "label", "--manual", "--label", "subtask-of=order", "--params", r#"{"N": {"default": "9"}}"#];
+    cluster.enqueue_script(&flags, "[ $SCHED_PARAM_N != 0 ] && echo L$SCHED_PARAM_N >$SCHED_RESULT").await.map(drop)
+}
+
+async fn wait_for_file(cluster: &Cluster, name: &str) -> Result<()> {
+    eventually(name, EVENT_TIMEOUT, async || Ok(cluster.file(name).metadata().map(drop)?)).await
+}
+
+async fn wait_until_suspended(cluster: &Cluster, run: &str) -> Result<()> {
+    cluster.wait_for_json("it is suspended", &["get", run], EVENT_TIMEOUT, |run| run["pending"] == "suspended").await?;
+    Ok(())
+}
+
+async fn expect_effects(cluster: &Cluster, run: &str, state: &str, expected: &str) -> Result<()> {
+    cluster.wait_for_state(run, state, EVENT_TIMEOUT).await?;
+    let effects = fs::read_to_string(cluster.file("effects"))?;
+    ensure!(effects == expected, "expected {expected:?}, got {effects:?}");
+    Ok(())
+}
+
+/// Runs [`ORDER`], and calls `disturb` after each step.
+async fn run_order(cluster: &mut Cluster, mut disturb: impl AsyncFnMut(&mut Cluster, u32) -> Result<()>) -> Result<()> {
+    create_subtask(cluster).await?;
+    fs::write(cluster.file("script"), ORDER)?;
+    let run = cluster.enqueue_script(&["--name", "order"], r#"eval "$(cat script)""#).await?;
+    for gate in 1..=4 {
+        wait_for_file(cluster, &format!("at-{gate}")).await?;
+        disturb(cluster, gate).await?;
+        fs::write(cluster.file(&format!("open-{gate}")), "")?;
+        if gate == 1 {
+            wait_until_suspended(cluster, &run).await?;
+            cluster.cli_ok(&["answer", &run, "approval", "\"yes\""]).await?;
+        }
+    }
+    expect_effects(cluster, &run, "FINISHED", "/charge\nr \"7\" yes L1 L2\n").await
+}
+
+#[test]
+fn script_runs_each_step_once() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| run_order(cluster, async |_, _| Ok(())).await);
+}
+
+#[test]
+fn script_has_the_same_effects_with_a_new_worker_process_after_each_step() {
+    scenario(Plan::nodes(1).with_option("--slots", "0"), SCENARIO_TIMEOUT, async |cluster| {
+        let mut worker = Worker::new(cluster, "w", &[]);
+        // The path is too long for the address of a socket.
+        worker.data = cluster.file(&"w".repeat(120));
+        worker.token = Some(token(cluster, "worker", |_| {}).await?);
+        worker.start(cluster)?;
+        run_order(cluster, async |cluster, gate| {
+            worker.kill9(cluster).await?;
+            fs::write(cluster.file(&format!("open-{gate}")), "")?;
+            worker.start(cluster)
+        })
+        .await
+    });
+}
+
+#[test]
+fn script_has_the_same_effects_with_a_new_leader_after_each_step() {
+    scenario(Plan::nodes(3).with_option("--slots", "0"), SCENARIO_TIMEOUT, async |cluster| {
+        let _worker = start_worker(cluster, "w", &[]).await?;
+        run_order(cluster, async |cluster, gate| {
+            let leader = cluster.leader().await?;
+            cluster.kill9(leader).await?;
+            fs::write(cluster.file(&format!("open-{gate}")), "")?;
+            cluster.start_and_wait(leader).await
+        })
+        .await
+    });
+}
+
+#[test]
+fn script_has_the_same_effects_with_a_new_text_after_each_step() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        run_order(cluster, async |cluster, gate| {
+            let text = format!("schedcli step run new-{gate} -- touch new-{gate}\n{}", ORDER.replace('7', "8"));
+            Ok(fs::write(cluster.file("script"), text)?)
+        })
+        .await?;
+        wait_for_file(cluster, "new-1").await
+    });
+}
+
+#[test]
+fn retry_continues_at_the_failed_step_or_at_the_named_one() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let script = r#"set -e; for n in a b c d; do schedcli step run $n -- sh -c "printf $n; [ ! -e broken-$n ]"; done >>effects"#;
+        fs::write(cluster.file("broken-c"), "")?;
+        let run = cluster.enqueue_script(&[], script).await?;
+        expect_effects(cluster, &run, "FAILED", "abc").await?;
+        cluster.cli_ok(&["retry", &run]).await?;
+        expect_effects(cluster, &run, "FAILED", "abcc").await?;
+        fs::remove_file(cluster.file("broken-c"))?;
+        cluster.cli_ok(&["retry", &run, "--from", "b"]).await?;
+        expect_effects(cluster, &run, "FINISHED", "abccbcd").await
+    });
+}
+
+#[test]
+fn open_wait_suspends_every_kind_of_command_even_without_set_e() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let script = "schedcli step wait approval --timeout 1h; schedcli step run ship -- touch shipped";
+        for flags in ["--like-cron --snooze-max 59s", "--success-code 75"] {
+            let run = cluster.enqueue_script(&Vec::from_iter(flags.split(' ')), script).await?;
+            wait_until_suspended(cluster, &run).await?;
+        }
+        let swallowed = cluster.enqueue_script(&[], &format!("{script}; true")).await?;
+        cluster.wait_for_state(&swallowed, "FAILED", EVENT_TIMEOUT).await?;
+        ensure!(!cluster.file("shipped").exists());
+        Ok(())
+    });
+}
+
+#[test]
+fn failed_steps_have_exit_codes_and_messages() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let outside = cli::run_without_cluster(&["step", "sleep", "a", "1s"]).await?;
+        outside.expect_failure(cli::USAGE, &["only in a task's command"])?;
+        create_subtask(cluster).await?;
+        let mut runs = Vec::new();
+        for (name, step, code, message) in [
+            ("code", "run a -- sh -c 'echo oops >&2; exit 7'", 7, "oops\nschedcli: warning: step \"a\" has failed"),
+            ("missing", "run a -- no-such-program", 2, "no-such-program"),
+            ("twice", "run a -- true; schedcli step run a -- true", 2, "step \"a\": the name is used twice"),
+            ("nested", "run a -- schedcli step run b -- true", 2, "another step"),
+            ("large", "run a --keep-result -- seq 50000 >/dev/null", 2, "64 KiB"),
+            ("kind", "run a -- true; schedcli step wait a --timeout 1h", 2, "step \"a\""),
+            ("late", "wait a --timeout 1s", 124, "timed out"),
+            ("declined", "wait a --timeout 1s --default false", 1, "rejected"),
+            ("unclear", "wait a --timeout 1s --default nope", 1, "rejected"),
+            ("order", "gather a label N=1 N=0 N=3", 1, "L1\n\nschedcli: warning: item 2"),
+        ] {
+            runs.push((
+                cluster.enqueue_script(&["--name", name], &format!("schedcli step {step}")).await?,
+                code,
+                message,
+            ));
+        }
+        for (run, code, message) in runs {
+            let shown = cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await?;
+            let output = cluster.cli_ok(&["logs", &run]).await?;
+            ensure!(shown["exit_code"] == code && output.contains(message), "{message}: {shown} {output}");
+        }
+        Ok(())
+    });
+}
