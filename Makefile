@@ -67,7 +67,7 @@ bench: setup ## measure the release build: docs/explanation/benchmarks.md; AGAIN
 	$(if $(BENCH),,$(JOBS))
 	$(if $(LOADS),,SCHED_TEST_BINARIES=$(CURDIR)/target/release target/$(PROFILE)/bench $(BENCH) $(if $(AGAINST),--against $(AGAINST)/target/release))
 
-bench-peers: setup ## the same loads beside four other job queues; LOADS="backlog steady" names some
+bench-peers: setup ## the same loads beside seven other job queues; LOADS="backlog steady" names some
 	@scripts/setup.sh client peers
 	$(RELEASE)
 	$(JOBS) --peers

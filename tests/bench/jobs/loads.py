@@ -90,6 +90,20 @@ def cron(lab, start, count=20_000, lead=25):
     return {**end(count), "last_start_s": max(late for _, late in jobs) / 1000}
 
 
+def steps(lab, start, count=5000, slots=16, seconds=20):
+    """A worker runs waiting jobs of ten empty steps. The first tenth of them warms it up."""
+    os.environ["BENCH_JOB"] = "steps"
+    system = start(lab)
+    system.fill(count)
+    jobs, worker = system.worker(slots), [lab.others[-1].pid]
+    until(lambda: len(jobs) >= count // 10, step=0.02)
+    first, end, before, latest = len(jobs), lab.meter(), usage(worker)[0], time.time() + seconds
+    until(lambda: len(jobs) >= count or time.time() > latest, 2 * seconds, 0.02)
+    done = 10 * (len(jobs) - first)
+    row, worker_us = end(done), 1e6 * (usage(worker)[0] - before) / done
+    return {"steps_s": row["jobs_s"], "step_us": row["us"] + worker_us, "servers_us": row["us"], "worker_us": worker_us}
+
+
 def wait_for(due):
     assert time.time() < due - 0.2, "the set-up took longer than its lead"
     time.sleep(due - 0.1 - time.time())
@@ -200,6 +214,48 @@ def disk(lab, start, count=50_000, slots=0):
         cluster.fill(min(1000, count - first))
         until(lambda: cluster.finished() >= min(first + 1000, count) or not slots, step=0.05)
     return {"bytes": (cluster.table_bytes() - before) / count}
+
+
+def gather(lab, start, count=1000, rounds=7):
+    """Plain calls take turns with a job that gathers as many subtasks. Each time lasts from the enqueue until the last end is stored."""
+    os.environ["BENCH_JOB"] = "gather"
+    cluster, args = start(lab), {"due": 0, "pad": systems.PAD}
+    request = cluster.client.request
+    cluster.worker(16)
+
+    def milliseconds(calls):
+        # After this rest, the worker has stopped prefetching, so all turns begin alike.
+        time.sleep(1)
+        before, begin = cluster.finished(), time.time()
+        last = request("POST", "/v1/calls", calls)["runs"][-1]
+        until(lambda: request("GET", f"/v1/runs/{last}?wait=5s")["state"] == "FINISHED", step=0.002)
+        until(lambda: cluster.finished() >= before + len(calls), step=0.002)
+        return 1000 * (time.time() - begin)
+
+    turns = [{"job": "t.t", "args": args}] * count, [{"job": "t.gather", "args": {"count": count, "args": args}}]
+    _warm_up, *times = ([milliseconds(calls) for calls in turns] for _ in range(1 + rounds))
+    plain_ms, gather_ms = (quantile(column, 0.5) for column in zip(*times))
+    return {"plain_ms": plain_ms, "gather_ms": gather_ms, "gather_to_plain": gather_ms / plain_ms}
+
+
+def sleepers(lab, start, count=20_000):
+    """A cluster with a history and a worker rests, before and after runs have begun to sleep for a month."""
+    os.environ["BENCH_JOB"] = "sleepers"
+    cluster = start(lab)
+    cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
+    jobs = cluster.worker(64)
+
+    def rest():
+        time.sleep(15)
+        return watch(cluster, 10)["core_percent"], max(usage([node.pid])[1] for node in lab.servers) >> 10
+
+    before = dict(zip(("before_percent", "before_mib"), rest()))
+    for first in range(0, count, 20_000):
+        cluster.fill(min(20_000, count - first))
+        until(lambda: len(jobs) >= min(first + 20_000, count), 600)
+    (core_percent, node_mib), job = rest(), cluster.client.request("GET", "/v1/tasks/t.t")["job"]
+    assert job["failed"] == job["finished"] == 0, f"some runs do not sleep: {job}"
+    return {**before, "core_percent": core_percent, "node_mib": node_mib, "slots": job["running"]}
 
 
 def small_calls(cluster):

@@ -1,23 +1,38 @@
 // Client and worker of the system BENCH_SYSTEM at BENCH_PORT, with jobs that do nothing.
 //   node programs.js work SLOTS PREFETCH | poll SLOTS | idle WORKERS | fill COUNT | feed RATE SECONDS [BYTES] | cron COUNT EXPRESSION
 // Ten times a second, the worker appends the start of each job and its lateness, in milliseconds, to the file BENCH_STARTS.
+// BENCH_JOB selects a job with steps. The job `steps` notes its end in place of its start.
 const { randomBytes } = require("node:crypto");
 const { appendFileSync } = require("node:fs");
+const { createServer } = require("node:http2");
 const { connect } = require("node:net");
 const { createInterface } = require("node:readline");
-const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT, BENCH_APP } = process.env;
+const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT, BENCH_APP, BENCH_JOB } = process.env;
 const [verb, a, b, bytes] = process.argv.slice(2);
 const now = () => performance.timeOrigin + performance.now();
 const pad = bytes ? randomBytes(0.75 * bytes).toString("base64") : "x".repeat(256);
 let jobs = [];
 const started = (due) => void jobs.push(now(), now() - due);
 const times = (count, make) => Array.from({ length: count }, (_, n) => make(n));
+const database = `postgres://postgres@127.0.0.1:${port}/postgres`;
+
+async function tenSteps(job, step) {
+  for (let n = 0; n < 10; n++) await step(`step-${n}`, async () => n);
+  started(job.due);
+}
 
 const systems = {
   async sched() {
     const { App } = require(`${BENCH_CHECKOUT}/clients/typescript`);
     const app = new App(BENCH_APP);
-    const t = app.job("t", (job) => started(job.due));
+    const handlers = {
+      steps: (job, { steps }) => tenSteps(job, (name, work) => steps.run(name, work)),
+      sleepers: (job, { steps }) => (started(job.due), steps.sleep("sleep", "30d")),
+    };
+    const t = app.job("t", handlers[BENCH_JOB] ?? ((job) => started(job.due)));
+    if (BENCH_JOB == "gather") {
+      app.job("gather", async ({ count, args }, { steps }) => (await steps.gather("all", times(count, () => t.prepare(args)))).length);
+    }
     const work = (slots, prefetch) => app.work({ slots, prefetch: prefetch || undefined });
     // A worker for tasks in a queue, which the library's worker does not get. It prefetches as many as that one does at most.
     async function poll(slots) {
@@ -51,7 +66,7 @@ const systems = {
   },
   async graphile() {
     const { run, makeWorkerUtils, Logger } = require("graphile-worker");
-    const options = { connectionString: `postgres://postgres@127.0.0.1:${port}/postgres`, logger: new Logger(() => () => {}) };
+    const options = { connectionString: database, logger: new Logger(() => () => {}) };
     const utils = verb == "work" || (await makeWorkerUtils(options));
     // Its own way to prefetch: a local queue, and completions in batches.
     const worker = (size) => (size ? { localQueue: { size }, completeJobBatchDelay: 0, failJobBatchDelay: 0 } : {});
@@ -61,6 +76,51 @@ const systems = {
       add: (job) => utils.addJob("t", job),
       addMany: (many) => utils.addJobs(many.map((payload) => ({ identifier: "t", payload }))),
     };
+  },
+  async dbos() {
+    const { DBOS, DBOSClient } = require("@dbos-inc/dbos-sdk");
+    DBOS.registerWorkflow((job) => tenSteps(job, (name, work) => DBOS.runStep(work, { name })), { name: "t" });
+    DBOS.setConfig({ name: "bench", systemDatabaseUrl: database, systemDatabasePoolSize: verb == "work" ? +a + 4 : 4, logLevel: "error" });
+    // The launch creates the tables. Nothing runs until the worker registers the queue.
+    await DBOS.launch();
+    const client = verb == "work" || (await DBOSClient.create({ systemDatabaseUrl: database }));
+    return {
+      // By default, it fills its free slots only once a second.
+      work: (slots) => DBOS.registerQueue("t", { workerConcurrency: slots, minPollingIntervalMs: 10 }),
+      addMany: (many) => Promise.all(many.map((job) => client.enqueue({ queueName: "t", workflowName: "t" }, job))),
+    };
+  },
+  async absurd() {
+    const [{ Absurd }, { Pool }] = [require("absurd-sdk"), require("pg")];
+    const app = new Absurd({ db: new Pool({ connectionString: database, max: verb == "work" ? +a + 4 : 10 }), queueName: "t" });
+    app.registerTask({ name: "t" }, (job, context) => tenSteps(job, (name, work) => context.step(name, work)));
+    await app.createQueue();
+    return {
+      work: (slots) => app.startWorker({ concurrency: slots }),
+      addMany: (many) => Promise.all(many.map((job) => app.spawn("t", job))),
+    };
+  },
+  async restate() {
+    // The library needs this function, which Node.js 20 lacks.
+    Promise.withResolvers ??= (ends = {}) => ({ promise: new Promise((resolve, reject) => (ends = { resolve, reject })), ...ends });
+    const { object, createEndpointHandler } = require("@restatedev/restate-sdk");
+    const { BENCH_ADMIN_PORT, BENCH_WORKER_PORT } = process.env;
+    async function post(port, path, body) {
+      const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
+      const response = await fetch(`http://127.0.0.1:${port}${path}`, request);
+      const text = await response.text();
+      if (!response.ok) throw new Error(text);
+    }
+    // Restate accepts jobs only for a known endpoint. So the client serves one that hangs, until the worker takes over its port.
+    const run = (context, job) => (verb == "work" ? tenSteps(job, (name, work) => context.run(name, work)) : new Promise(() => {}));
+    const services = [object({ name: "t", handlers: { run } })];
+    createServer(createEndpointHandler({ services })).listen(+BENCH_WORKER_PORT, "127.0.0.1");
+    if (verb != "work") await post(BENCH_ADMIN_PORT, "/deployments", { uri: `http://127.0.0.1:${BENCH_WORKER_PORT}` });
+    // An object runs one job at a time for each key, so the keys are the 16 slots.
+    async function send(key, many) {
+      for (let n = key; n < many.length; n += 16) await post(port, `/t/${key}/run/send`, many[n]);
+    }
+    return { work() {}, addMany: (many) => Promise.all(times(16, (key) => send(key, many))) };
   },
   async bullmq() {
     const { Queue, Worker } = require("bullmq");

@@ -13,8 +13,10 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
 PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
-PEERS = NODE_PEERS | PYTHON_PEERS | {"floor": "the floor"}
+STEP_PEERS = {"dbos": "DBOS", "absurd": "Absurd", "restate": "Restate"}
+PEERS = NODE_PEERS | PYTHON_PEERS | STEP_PEERS | {"floor": "the floor"}
 DEEP = "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
+SLEEPERS = "slots core_percent before_percent node_mib before_mib"
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
     "ordinary": ("ordinary loads, after 20,000 calls", "backlog_us busy_us quiet_us p50_ms mib", ["bullmq"]),
@@ -37,6 +39,9 @@ LOADS = {
     "disk_finished": ("50,000 finished calls", "bytes", []),
     "deep": ("100,000 waiting calls of one job", DEEP, []),
     "large": ("small calls beside 20 a second of 1 MiB", "elections p50_ms p99_ms jobs_s us", ["bullmq"]),
+    "steps": ("jobs of ten empty steps, 16 at once", "steps_s step_us servers_us worker_us", STEP_PEERS),
+    "gather": ("1,000 subtasks and their join", "gather_ms plain_ms gather_to_plain", []),
+    "sleepers": ("20,000 sleeping runs", SLEEPERS, []),
 }
 #: Loads that are others with different numbers.
 VARIANTS = {
@@ -51,11 +56,14 @@ VARIANTS = {
 LONG = {
     "midnight:1000000": ("a million cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "deep:10000000": ("ten million waiting calls of one job", DEEP, []),
+    "sleepers:1000000": ("a million sleeping runs", SLEEPERS, []),
     "python_outbox": ("Python: through an outbox in PostgreSQL", "p50_ms p99_ms enqueued_s relayed_s", []),
     "distant": ("30 ms between the nodes, for ten minutes", "p50_ms p99_ms enqueued_s elections", []),
     "keys": ("3,000,000 request keys", "refused", []),
     "small_disks": ("backlogs on disks of 700 MiB, beside another namespace", "accepted refused free_mib", []),
 }
+#: The ends of the routes that loads need, and that an earlier build may lack.
+ROUTES = dict.fromkeys(["deep", "large", "small_disks"], '"/calls"') | dict.fromkeys(["steps", "gather", "sleepers"], '/steps"')
 FIGURES = {
     "missed": "missed",
     "urgent_ms": "an urgent task is late by, ms",
@@ -89,6 +97,16 @@ FIGURES = {
     "join_s": "a new node has caught up after, s",
     "cancelled_s": "cancelled a second",
     "elections": "elections",
+    "steps_s": "steps a second",
+    "step_us": "processor time of a step, µs",
+    "servers_us": "of that in the servers, µs",
+    "worker_us": "of that in the worker, µs",
+    "gather_ms": "time until the join, ms",
+    "plain_ms": "time of as many plain calls, ms",
+    "gather_to_plain": "ratio of the two",
+    "slots": "slots in use",
+    "before_percent": "without the runs, % of a core",
+    "before_mib": "without the runs, MiB",
 }
 COLOURS = {"sched": "#0969da", "before": "#8c959f", "bullmq": "#cf222e", "graphile": "#1a7f37"}
 
@@ -106,6 +124,9 @@ def measure(system, checkout, load):
     }
     own = "python" if load.startswith("python") else "sched"
     command = [sys.executable, HERE / "loads.py", system if system in PEERS else own, VARIANTS.get(load, load)]
+    if system == "restate":
+        # Its server tries to reach GitHub even without telemetry, so it gets a network of its own.
+        command = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *command]
     row = json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
     print(load, system, *(f"{name}={short(value)}" for name, value in row.items() if name != "curve"), file=sys.stderr)
     return row
@@ -161,7 +182,8 @@ def main():
     for load in flags.loads or LOADS:
         peers = {**LOADS, **LONG}[load][2]
         turns = [system for system in columns if system not in PEERS or system in peers]
-        if flags.against and load.startswith(("deep", "large", "small")) and '"/calls"' not in (flags.against / "docs/openapi.json").read_text():
+        route = ROUTES.get(load.partition(":")[0])
+        if flags.against and route and route not in (flags.against / "docs/openapi.json").read_text():
             turns.remove("before")
         results[load] = {system: [] for system in turns}
         for _ in range(flags.rounds):

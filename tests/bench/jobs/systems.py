@@ -7,6 +7,7 @@ import threading
 import time
 from datetime import UTC, datetime
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 from lab import HERE, free_ports, until
 from sched_client import Client
@@ -195,6 +196,52 @@ class Graphile(System):
             run("pg_basebackup", *reach, "-D", folder / str(n), "-R", "-c", "fast", "--no-sync")
             serve(n)
         until(lambda: run("psql", *reach, "-Atc", "select count(*) from pg_stat_replication where sync_state = 'quorum'").strip() == str(standbys))
+
+
+class Dbos(Graphile):
+    """DBOS on the same servers."""
+
+    def fill(self, count):
+        """Also gives the query planner the statistics that a database in use would have."""
+        super().fill(count)
+        subprocess.run(["psql", "-qc", "analyze", self.url()], check=True)
+
+    def url(self):
+        return f"postgresql://postgres@127.0.0.1:{self.ports[0]}/postgres"
+
+
+class Absurd(Dbos):
+    def __init__(self, lab):
+        super().__init__(lab)
+        command = [sys.executable, "-c", "import absurdctl; absurdctl.main()", "init", "-d", self.url()]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+
+
+class Restate(System):
+    """Three nodes. A record is committed when two of them have synced it."""
+
+    def __init__(self, lab):
+        self.lab, self.ports = lab, free_ports(10)
+        ingress, admin, peers = ([f"127.0.0.1:{port}" for port in self.ports[n : n + 3]] for n in (0, 3, 6))
+        os.environ.update(BENCH_ADMIN_PORT=str(self.ports[3]), BENCH_WORKER_PORT=str(self.ports[9]), RESTATE_LOGGING="ERROR")
+        # The package's launcher would add a process of Node.js to each node.
+        server = next(Path(os.environ["NODE_PATH"]).glob("@restatedev/restate-server-*/bin/restate-server"))
+        for n in range(3):
+            (lab.dir / f"n{n}.toml").write_text(f"""
+                node-name = "n{n}"
+                auto-provision = {"false" if n else "true"}
+                default-replication = 2
+                disable-telemetry = true
+                bind-address = "{peers[n]}"
+                advertised-address = "http://{peers[n]}"
+                ingress.bind-address = "{ingress[n]}"
+                admin.bind-address = "{admin[n]}"
+                metadata-client.addresses = {[f"http://{peer}" for peer in peers]}
+            """)
+            lab.server(server, "--config-file", f"n{n}.toml")
+        # This query needs all partitions.
+        query = b'{"query": "select count(*) from state"}', {"content-type": "application/json"}
+        until(lambda: urlopen(Request(f"http://{admin[0]}/query", *query), timeout=10).read(), step=1)
 
 
 class Python(Sched):
