@@ -53,6 +53,7 @@ pages! {
     runbook: "docs/guides/runbook.md", 3;
     security: "docs/reference/security.md", 1;
     start: "docs/tutorials/start.md", 0;
+    steps: "docs/guides/steps.md", 1;
     tasks: "docs/reference/tasks.md", 1;
     workers: "docs/guides/workers.md", 1;
 }
