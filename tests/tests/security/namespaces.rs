@@ -63,7 +63,9 @@ fn generate(message: &str, random: &mut StdRng) -> Vec<u8> {
                 || ["queue", "value", "app", "version", "resolution", "to_unix_ms", "in_ms", "secret_sha256"]
                     .contains(&name);
         let chance = match message {
-            _ if is_subject => 0.95,
+            // An answer names either a run or a task.
+            "sched.v1.AnswerRequest" if ["run", "task"].contains(&name) => 0.5,
+            _ if is_subject || name == "value_json" => 0.95,
             "sched.v1.EnqueueRequest" | "sched.v1.NewCall" if ["calls", "job", "args"].contains(&name) => 0.95,
             "sched.v1.TaskSpec" | "sched.v1.NewCall" => 0.05,
             _ => 0.25,
@@ -80,7 +82,7 @@ fn generate_field((name, number, kind): (&str, u32, &str), random: &mut StdRng, 
         "namespace" => &["bank", "shop"],
         "id" => &["failing:3"],
         "job" => &["vault.open"],
-        "patch" | "json" => &["{}", r#"{"namespace": "bank"}"#],
+        "patch" | "json" | "value_json" => &["{}", r#"{"namespace": "bank"}"#],
         _ => &["vault"],
     };
     let content = match kind {
