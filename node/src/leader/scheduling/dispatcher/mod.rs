@@ -156,8 +156,14 @@ fn can_wait_long(report: &Report) -> bool {
 
 fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
     let Some(task) = state::read_task_status(view, report.run.task)? else { return Ok(false) };
-    let has_key = task.job.is_some() && state::read_run(view, report.run)?.is_some_and(|run| run.call_key().is_some());
-    Ok(has_key || task.dependents > 0 || task.is_needed || !task.deferred.is_empty() || task.policy.run.group.is_some())
+    // A successor waits for a call with a key, and a parent for its subtask.
+    let call = if task.job.is_some() { state::read_run(view, report.run)? } else { None };
+    let is_awaited = call.is_some_and(|call| call.call_key().is_some() || call.subtask.is_some());
+    Ok(is_awaited
+        || task.dependents > 0
+        || task.is_needed
+        || !task.deferred.is_empty()
+        || task.policy.run.group.is_some())
 }
 
 /// Updates the slots and the ready list with all pending effects. `first` holds effects that the caller has already taken from the channel.
