@@ -11,7 +11,7 @@ use sched_core::command::{SpoolOp, StoredReply};
 use sched_core::history::ledger::LedgerLine;
 use sched_core::run::Run;
 use sched_core::schedule::{
-    DstPolicy, NextOccurrence, Recurrence, Schedule, Zones, explain, format_duration, parse_duration,
+    DstPolicy, NextOccurrence, Occurrences, Recurrence, Schedule, Zones, explain, format_duration, parse_duration,
 };
 use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{GroupCapacity, SchedulerMetadata, StagedView};
@@ -72,7 +72,7 @@ fn exercise_schedule(schedule: &Schedule, zones: &BundledZones) -> String {
         }
     }
     // A leader counts missed runs like this, with a limit.
-    recurrence.count_in(NOW, NOW.plus_millis(86_400_000), 1_000);
+    Occurrences::new(&recurrence, &Default::default()).count_in(NOW, NOW.plus_millis(86_400_000), 1_000);
     recurrence.latest_in(NOW.plus_millis(-86_400_000), NOW);
     words
 }
@@ -317,7 +317,7 @@ fn fuzz_wire() {
             }),
             3 => v1::CancelRequest::decode(body).map(|wire| describe(from_wire::run_id(wire.run), "run")),
             4 => worker::FromWorker::decode(body).map(|_| "worker".to_owned()),
-            _ => v1::TaskReply::decode(body).map(|wire| describe(from_wire::next_run(wire.next_run), "next")),
+            _ => v1::TaskReply::decode(body).map(|_| "next".to_owned()),
         };
         outcome.unwrap_or_else(|error| error.to_string())
     });
