@@ -79,6 +79,13 @@ impl DbFactory {
         &self.options
     }
 
+    /// Frees the blocks in the cache that no reader holds.
+    pub(crate) fn empty_cache(&self) {
+        let mut cache = self.cache.clone();
+        cache.set_capacity(0);
+        cache.set_capacity(self.options.block_cache_bytes);
+    }
+
     fn common_options(&self) -> Options {
         // Parsing cannot fail, because the string is constant and every test opens a database with it.
         let mut o = Options::default().get_options_from_string(EXTRA_ROCKSDB_OPTIONS).expect("the options are valid");

@@ -166,7 +166,9 @@ impl StateStore for RocksState {
     fn release_memory(&self) -> Result<()> {
         // Write twice, because views read the two newest buffers.
         self.inner.write_buffers_to_database()?;
-        self.inner.write_buffers_to_database()?.flush()
+        self.inner.write_buffers_to_database()?.flush()?;
+        self.inner.context.shared.empty_cache();
+        Ok(())
     }
 
     fn nonblocking_view(&self) -> Option<StateView> {
