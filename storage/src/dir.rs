@@ -132,6 +132,11 @@ impl DataDir {
 
     fn open_unchecked(path: &Path, options: StorageOptions) -> Result<Self> {
         files::make_dir(path)?;
+        // Reject a mistyped path before its files lose their permissions. If the listing fails, the next step reports the cause.
+        let names = files::list_names(path).unwrap_or_default();
+        if !names.iter().any(|name| name == IDENTITY_FILE) {
+            check_unused(path, names)?;
+        }
         restrict_to_owner(path)?;
         let lock = Arc::new(lock(path)?);
         let identity = match read_identity(path)? {
@@ -238,6 +243,7 @@ impl GroupContext {
         if !had_log && state.applied_state()?.last.is_some() {
             // The node's stored Raft vote was lost together with the log. Fail, because without that record the node could vote twice in
             // one term.
+            RocksLog::forget(&self)?;
             let problem = "the log and its vote are missing although the tables hold entries";
             return Err(StorageError::damaged(&self.dir, problem, REMEDY_REJOIN));
         }
@@ -286,9 +292,10 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>> {
     Ok(Some(identity))
 }
 
-fn create_identity(dir: &Path) -> Result<Identity> {
+/// Checks that a folder without an identity may become a data folder. `names` are its entries.
+fn check_unused(dir: &Path, names: Vec<String>) -> Result<()> {
     let path = dir.join(IDENTITY_FILE);
-    for name in files::list_names(dir)? {
+    for name in names {
         if name == RAFT_GROUPS_FOLDER || name == CLUSTER_FORMATION_FILE {
             // Do not create a new identity, because a node that voted under its old id could vote again under the new id.
             let problem = format!("the file is missing although there is {name:?}");
@@ -300,6 +307,12 @@ fn create_identity(dir: &Path) -> Result<Identity> {
             return Err(StorageError::precondition_violated(dir, problem));
         }
     }
+    Ok(())
+}
+
+fn create_identity(dir: &Path) -> Result<Identity> {
+    check_unused(dir, files::list_names(dir)?)?;
+    let path = dir.join(IDENTITY_FILE);
     let random = getrandom::u64().context(&path, "generate a random node id")?;
     // Node id 0 is reserved, so that an unset id field never refers to a real node.
     let identity = Identity { format: FORMAT_VERSION, node: NodeId((random >> 1).max(1)), cluster: None };

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct LogPosition {
     /// The term of the leader that wrote the entry.
     pub term: u64,
-    /// The leader's node id.
+    /// Always 0, because the term identifies the leader.
     pub node: u64,
     /// The index of the entry.
     pub index: u64,

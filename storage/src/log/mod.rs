@@ -76,6 +76,11 @@ impl RocksLog {
         ctx.dir.join(SYNC_MARKER_FILE).exists()
     }
 
+    /// Makes a log that was just created count as missing again at the next start.
+    pub(crate) fn forget(ctx: &GroupContext) -> Result<()> {
+        files::remove_file(&ctx.dir.join(SYNC_MARKER_FILE))
+    }
+
     pub(crate) fn open(ctx: &GroupContext) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
         let sync_marker_path = ctx.dir.join(SYNC_MARKER_FILE);

@@ -189,3 +189,14 @@ fn a_lost_log_is_not_recreated() {
     let e = open(tmp.path()).err().unwrap();
     assert!(e.is_damage() && e.to_string().contains("vote"), "{e}");
 }
+
+#[test]
+fn a_lost_log_and_marker_are_reported_at_every_start() {
+    let tmp = temp_folder();
+    populate_folder(tmp.path());
+    fs::remove_dir_all(tmp.path().join("groups/0/log")).unwrap();
+    fs::remove_file(tmp.path().join("groups/0/SYNCED")).unwrap();
+    for start in 0..2 {
+        assert!(open(tmp.path()).is_err_and(|e| e.to_string().contains("vote")), "start {start}");
+    }
+}

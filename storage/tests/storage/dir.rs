@@ -3,6 +3,7 @@
 use crate::support::*;
 use sched_storage::{DataDir, StorageError, StorageOptions};
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 #[test]
 fn the_node_id_is_stable_and_the_cluster_is_set_once() {
@@ -75,6 +76,17 @@ fn a_folder_with_other_files_is_refused() {
         fs::create_dir(tmp.path().join(accepted)).unwrap();
         DataDir::open(tmp.path()).unwrap();
     }
+}
+
+#[test]
+fn a_folder_with_other_files_is_left_unchanged() {
+    let tmp = temp_folder();
+    let file = tmp.path().join("index.html");
+    fs::write(&file, b"x").unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+    assert!(DataDir::open(tmp.path()).is_err());
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o644);
+    assert_eq!(fs::read_dir(tmp.path()).unwrap().count(), 1);
 }
 
 #[test]
