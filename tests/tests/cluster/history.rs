@@ -86,6 +86,18 @@ fn backfill_leaves_out_finished_occurrences_whose_runs_are_deleted() {
 }
 
 #[test]
+fn ledger_applies_before_ahead_of_the_limit() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster.enqueue(&["--name", "a", "--cron", "0 0 1 1 *", "--sample", "ok"]).await?;
+        cluster.cli_ok(&backfill("2022-06-01T00:00Z", &["a"])).await?;
+        wait_for_kept_runs(cluster, "a", 3).await?;
+        let older = cluster.json(&["ledger", "a", "--before", "2020-06-01T00:00Z", "--limit", "1"]).await?;
+        ensure!(older[0]["fact"] == "ran", "{older}");
+        Ok(())
+    });
+}
+
+#[test]
 fn backfill_of_several_tasks_checks_all_first_and_can_be_cancelled() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for name in ["a", "b"] {

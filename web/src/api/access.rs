@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
         call!(PUT "/namespaces/{namespace}" SetNamespaceRequest {
             name: path, generation: if_match, rules.actions: body, rules.users: body, rules.http: body,
             rules.mail_domains: body, rules.images: body, rules.tasks_max: body, rules.running_max: body,
-            rules.notify: body
+            rules.backlog_bytes_max: body, rules.notify: body
         }, "Sets all rules of a namespace; an absent one allows everything, but no users")
         .versioned(|namespace| namespace.generation),
         call!(DELETE "/namespaces/{namespace}" DeleteNamespaceRequest { name: path },

@@ -107,11 +107,15 @@ fn transfer_leadership(
     Ok(v1::ChangeMembersRequest { change: Some(Change::HandOver(v1::HandOver { from })) })
 }
 
-/// Converts the value of a setting, or one item of its list, to a string.
+/// Converts the value of a setting to a string. The items of a list are joined with commas.
 fn setting_param(key: &str, value: &Value) -> Result<v1::Param, Rejection> {
     match value {
         Value::String(text) => Ok(v1::Param::new(key, text)),
         Value::Number(_) | Value::Bool(_) => Ok(v1::Param::new(key, value.to_string())),
+        Value::Array(items) if !items.iter().any(Value::is_array) => {
+            let texts = items.iter().map(|item| setting_param(key, item).map(|param| param.value));
+            Ok(v1::Param::new(key, texts.collect::<Result<Vec<_>, _>>()?.join(",")))
+        }
         _ => Err(Rejection::invalid(
             key,
             "is not a text, a number or a list of them; null returns to the built-in value",
@@ -125,11 +129,6 @@ fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, Problem
     for (key, value) in &input.fields {
         match value {
             Value::Null => unset.push(key.clone()),
-            Value::Array(items) => {
-                for item in items {
-                    set.push(setting_param(key, item)?);
-                }
-            }
             _ => set.push(setting_param(key, value)?),
         }
     }
@@ -218,4 +217,16 @@ impl Calendar {
 
 fn calendar_request(input: &ParsedRequest, calendar: Calendar) -> Result<v1::SetCalendarRequest, Problem> {
     Ok(v1::SetCalendarRequest { calendar: Some(calendar.into_message(&input.request_scope())?), ..Default::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn list_becomes_one_setting() {
+        assert_eq!(setting_param("notify", &json!(["ops", "pager"])), Ok(v1::Param::new("notify", "ops,pager")));
+        assert!(setting_param("notify", &json!([["ops"]])).is_err());
+    }
 }

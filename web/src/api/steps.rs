@@ -1,7 +1,7 @@
 //! HTTP routes for the steps of runs.
 
 use super::call::call;
-use super::jobs::{NewCall, parse_calls, to_messages};
+use super::jobs::{parse_calls, to_messages};
 use super::poll::{AttemptName, Text};
 use super::raw_json;
 use super::response::json_response;
@@ -58,10 +58,6 @@ struct NewStep {
     /// Starts up to 1000 calls as in POST /v1/calls, but without keys, and waits for all of them
     #[schemars(with = "Option<Vec<Value>>")]
     calls: Option<IgnoredAny>,
-    #[serde(skip)]
-    raw_value: Option<String>,
-    #[serde(skip)]
-    parsed_calls: Vec<Object<NewCall>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -87,19 +83,19 @@ fn raw_value(json: &[u8]) -> Result<Option<String>, ParseError> {
     value.map_err(|error| ParseError { field: "value".into(), problem: error.to_string(), is_malformed: true })
 }
 
-fn parse_step(json: &[u8]) -> Result<NewStep, ParseError> {
-    let Object::<NewStep>(step) = raw_json::parse(json)?;
-    let parsed_calls = step.calls.and_then(|_| raw_json::member(json, "calls")).map_or(Ok(Vec::new()), parse_calls)?;
-    Ok(NewStep { raw_value: raw_value(json)?, parsed_calls, ..step })
-}
-
 async fn write(input: &ParsedRequest) -> HandlerResult {
-    let (run, step) = (Some(input.path_run()?), input.take_body(parse_step).await?);
+    let parse = |json: &[u8]| {
+        let Object::<NewStep>(step) = raw_json::parse(json)?;
+        let calls = step.calls.and_then(|_| raw_json::member(json, "calls")).map_or(Ok(Vec::new()), parse_calls)?;
+        Ok((step, raw_value(json)?, calls))
+    };
+    let run = Some(input.path_run()?);
+    let (step, value, calls) = input.take_body(parse).await?;
     let token = step.attempt.0.token.filter(|_| step.attempt.0.run == run);
     let token = token.ok_or_else(|| Rejection::invalid("attempt", "belongs to another run"))?;
-    let calls = to_messages(step.parsed_calls, &input.request_scope())?;
+    let calls = to_messages(calls, &input.request_scope())?;
     let actions = [
-        step.raw_value.map(Action::ValueJson),
+        value.map(Action::ValueJson),
         step.error.map(|error| Action::Error(error.0)),
         step.sleep.map(|sleep| Action::SleepMs(sleep.ms)),
         step.timeout.map(|timeout| Action::TimeoutMs(timeout.ms)),

@@ -72,6 +72,12 @@ mod tests {
     }
 
     #[test]
+    fn namespace_route_accepts_the_backlog_limit() {
+        let route = routes().iter().find(|route| route.calls.contains(&Call::SetNamespace)).unwrap();
+        assert!(route.fields.fields.contains_key("backlog_bytes_max"));
+    }
+
+    #[test]
     fn no_path_has_two_parameters() {
         for route in routes() {
             assert!(route.path.matches('{').count() <= 1, "{}", route.path);

@@ -303,7 +303,8 @@ async fn list_occurrence_outcomes(
     // Repeat until the ledger is the same before and after the runs are read. A ledger line that is written between the reads would
     // otherwise be missing from the list.
     for _ in 0..LEDGER_READS_MAX {
-        let request = v1::ListRunsRequest { task: Some(input.path_task()), limit, ..v1::ListRunsRequest::default() };
+        let task = Some(input.path_task());
+        let request = v1::ListRunsRequest { task, limit, until_unix_ms: before, ..Default::default() };
         runs = input.call_grpc(request).await?.runs;
         let now = fetch_task(input).await?.ledger;
         if now == lines {
