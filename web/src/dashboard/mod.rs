@@ -192,8 +192,8 @@ async fn render(request: &PageRequest) -> Result<Arc<PageContent>, Problem> {
 
 /// Decodes a part of a path.
 fn decode_path_segment(part: &str) -> String {
-    // Escape plus signs first. They are literal in a path, but the query parser used here would turn them into spaces.
-    let pair = format!("={}", part.replace('+', "%2B"));
+    // Escape `+` and `&` first. They are literal in a path, but the query parser used here reads them as a space and a separator.
+    let pair = format!("={}", part.replace('+', "%2B").replace('&', "%26"));
     let text = form_urlencoded::parse(pair.as_bytes()).next();
     text.map_or_else(String::new, |(_, text)| text.into_owned())
 }
@@ -204,6 +204,7 @@ mod tests {
 
     #[test]
     fn parts_of_paths_are_decoded() {
+        assert_eq!(decode_path_segment("a&b"), "a&b");
         for (part, text) in [("42:1", "42:1"), ("a%2Fb+c%20d", "a/b+c d"), ("a%26b%3Dc", "a&b=c"), ("", "")] {
             assert_eq!(decode_path_segment(part), text);
         }

@@ -270,7 +270,7 @@ pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> Str
         let (x, start, end) = (range.x_position(at), at, at.saturating_add(step));
         let is_midnight = clock.format_with(at, "%H%M") == "0000";
         let format = if step < 1440 * MINUTE_MS && !is_midnight { "%H:%M" } else { "%-d %b" };
-        let text = clock.to_zoned(at).map_or_else(String::new, |at| at.strftime(format).to_string());
+        let text = clock.format_with(at, format);
         at = end;
         // Omit a label that is close to the right edge, because it would be cut off.
         if x > WIDTH - 40 {

@@ -11,8 +11,7 @@ use sched_core::run::queue::display_name;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_core::text::strip_escape_sequences;
-use sched_proto::show::{Condition, State, decode_task_spec, format_run_id};
-use sched_proto::v1::next_run::Next;
+use sched_proto::show::{Condition, State, decode_task_spec, format_run_id, next_run_time};
 use sched_proto::v1::{self, RunState};
 
 /// CSS class for states that need attention.
@@ -56,8 +55,8 @@ pub(crate) fn condition_class(condition: Condition) -> &'static str {
 
 /// Returns the task's next start time, skipping times that a calendar blocks.
 pub(crate) fn next_start(task: &v1::Task) -> Option<i64> {
-    match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
-        Some(Next::AtUnixMs(at)) if task.closed_by.is_none() => Some(*at),
+    match next_run_time(task.next_run) {
+        Some(at) if task.closed_by.is_none() => Some(at.0.as_millis()),
         _ => task.next_open_unix_ms,
     }
 }

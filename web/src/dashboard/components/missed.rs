@@ -45,8 +45,7 @@ async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::
 
 /// Finds the newest entry about missed starts in a task's ledger. Returns the entry only if a pause caused the missed starts.
 async fn newest_missed_in_ledger(request: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
-    let call = v1::GetTaskRequest { task: task_ref_by_id(task.id) };
-    let ledger = request.read_local(call).await?.ledger;
+    let ledger = request.fetch_task(&task.id.to_string()).await?.ledger;
     let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed);
     let line = line.filter(|line| line.reason_code == "paused").map(|line| v1::LedgerMissed {
         first_unix_ms: line.first_unix_ms(),

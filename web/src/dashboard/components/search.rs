@@ -119,7 +119,12 @@ pub(crate) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Res
 /// Builds the call that lists runs from the filters in a query.
 pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
     let search = Search::parse(fields.get("q"));
-
+    if !search.text.is_empty() {
+        return Err(Problem::malformed(
+            "q",
+            "Search runs by label=value or worker:name. Put a name in the field Task.",
+        ));
+    }
     let states: &[RunState] = match fields.get("state") {
         "failed" => &[RunState::Failed],
         "lost" => &[RunState::Lost],
@@ -272,6 +277,7 @@ mod tests {
         let clock = ViewerClock { zone: TimeZone::UTC, name: "UTC".to_owned(), now: 100_000_000 };
         let of = |query: &str| build_runs_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
         assert!(of("").states.is_empty());
+        assert!(build_runs_request(&Fields::parse(b"q=backup"), &clock).is_err());
         let plain = of("state=failed");
         assert_eq!(plain.states, [i32::from(RunState::Failed)]);
         assert_eq!(plain.since_unix_ms, Some(13_600_000));

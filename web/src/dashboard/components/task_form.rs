@@ -143,7 +143,7 @@ fn format_command(words: &[String]) -> String {
 }
 
 /// Turns a command line into arguments. Most command lines are wrapped in `/bin/sh -c`. An absolute path with plain arguments runs
-/// directly, because a namespace's rules may allow that program but not the shell.
+/// directly, so that an argument can be a placeholder such as `{param:NAME}`.
 fn parse_command(line: &str) -> Vec<String> {
     if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word)) {
         return line.split_whitespace().map(str::to_owned).collect();

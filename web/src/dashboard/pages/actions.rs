@@ -111,7 +111,8 @@ const ACTION_SPECS: [ActionSpec; 26] = [
         .confirm("Cancel", "All processes are ended. Later starts stay as planned."),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed"),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished"),
-    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again"),
+    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again")
+        .confirm("Restart", "The lost attempt may have finished or may still run, so the work may be done twice."),
     spec(ActionKind::Answer, "answer", Run, "answered"),
     spec(ActionKind::RetryFrom, "retry-from", Run, "retried")
         .confirm("Retry", "This step and all later steps run again. Their values and answers are deleted."),
@@ -199,7 +200,7 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_page = ["now", "tasks", "runs", "jobs", "timeline", "workers", "cluster"].contains(&page);
+    let is_page = ["now", "tasks", "runs", "jobs", "timeline", "workers", "channels", "cluster"].contains(&page);
     if is_page { back.to_owned() } else { "now".to_owned() }
 }
 
@@ -298,7 +299,9 @@ impl Action {
     /// Carries out the action for one item. Returns the result message for the user.
     async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, Problem> {
         let ActionSpec { kind, name, done, .. } = self.spec;
-        let key = self.key.step_request_key(&format!("{name} {item}"));
+        // Other input from the same page must not count as a repeat. The field `do` holds the cause or step.
+        let input = ["do", "value", "rate", "at", "from", "to", "until", "note"].map(|field| self.fields.get(field));
+        let key = self.key.step_request_key(&format!("{name} {item} {input:?}"));
         let task = task_ref_by_id(item.parse().unwrap_or(0));
         let fields = &self.fields;
         let at = |field: &str| parse_instant(field, fields.get(field), &request.clock);
@@ -382,8 +385,6 @@ impl Action {
                     ("", "") => return Err(Problem::malformed("value", "Type an answer first.")),
                     ("", text) | (text, _) => answer_to_json(text),
                 };
-                // Another answer from the same page must not count as a repeat of the first answer.
-                let key = self.key.step_request_key(&format!("{item} {name} {value_json}"));
                 let run = Some(parse_run_id(item)?);
                 request.send(v1::AnswerRequest { request: key, run, name, value_json, task: None, key: None }).await?;
                 None
@@ -575,7 +576,7 @@ mod tests {
     #[test]
     fn form_submission_returns_to_its_page() {
         let of = |text: &str| return_path(&Fields::default().with("back", text));
-        for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42"] {
+        for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42", "channels"] {
             assert_eq!(of(page), page);
         }
         for foreign in ["", "//example.org", "https://example.org", "/ui/now", "../login", "nowhere"] {
@@ -594,6 +595,7 @@ mod tests {
             until: Instant::now(),
         };
         assert!(action("retry", 1000, "").confirmation_question().is_none());
+        assert!(action("again", 1, "").confirmation_question().is_some());
         assert!(action("dequeue", 1, "").confirmation_question().is_some());
         assert!(action("dequeue", 12, "sure=11").confirmation_question().is_some());
         assert!(action("dequeue", 12, "sure=12").confirmation_question().is_none());

@@ -12,7 +12,7 @@ use crate::dashboard::components::{
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_proto::show::{format_memory, format_run_id};
+use sched_proto::show::{State, format_memory, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 
@@ -221,7 +221,7 @@ fn buttons(request: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static 
             vec![("cancel", "Cancel…")]
         }
         RunState::Lost if request.is_allowed(Call::Resolve) => {
-            vec![("failed", "It has failed"), ("finished", "It has finished"), ("again", "Start it again")]
+            vec![("failed", "It has failed"), ("finished", "It has finished"), ("again", "Start it again…")]
         }
         _ => Vec::new(),
     }
@@ -340,7 +340,7 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     for (number, attempt) in (first + 1..).zip(&run.attempts) {
         let end = match attempt.ended() {
             v1::AttemptEnd::Unspecified => "under way".to_owned(),
-            end => end.as_str_name().trim_start_matches("ATTEMPT_END_").to_lowercase().replace('_', " "),
+            end => State(end).to_string().replace('_', " "),
         };
         let value = format!("{}, {}, {end}", clock.short_html(attempt.assigned_at_unix_ms), escape(&attempt.worker));
         facts.push((format!("Attempt {number}"), value));

@@ -166,9 +166,8 @@ async fn exchange_login_token_for_session(
 ) -> Result<Token, Problem> {
     let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
     let one_time: Token = given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
-    if !set_bearer_token(parts, &one_time.to_text()) {
-        return Err(refused("this is not a token".to_owned()));
-    }
+    // The text of a token is always valid in a header.
+    set_bearer_token(parts, &one_time.to_text());
     let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
     let request = LoginRequest {
         request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
