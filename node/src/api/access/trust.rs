@@ -79,6 +79,10 @@ pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyReque
     };
     if context.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
+            // `now` must not reuse a key that an older key has signed. The leader records that key within seconds, then a retry succeeds.
+            Some(_) if call.now && api.keys.newest_cluster_key().certificates().matches("-----BEGIN").count() > 1 => {
+                return Err(status::overloaded("an earlier key rotation is not recorded yet", 1000).into());
+            }
             Some(fingerprint) => fingerprint,
             None => create_cluster_key(api, call.now).await?,
         };
@@ -113,7 +117,7 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
     let trust = api.key_record();
     let keys = api.keys.clone();
     let (stored, members) = count_members_with_key(api);
-    check_can_add_key(&trust, keys.fingerprint(), stored > members / 2)?;
+    check_can_add_key(&trust, keys.fingerprint(), stored > members / 2, alone)?;
     let stored = offload(move || {
         let old = keys.newest_cluster_key();
         let new = if alone { ClusterKey::generate() } else { old.generate_successor() }?;
@@ -133,15 +137,16 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
 
 /// Checks that a cluster key can be added. Normally the leader must hold the newest existing key. `is_safe` says whether a majority of
 /// nodes has stored that key. If not, the key may be lost for good, so the leader is not required to hold it.
-fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Rejection> {
+fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool, alone: bool) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {
         return Err(Rejection::overloaded("the leader does not have the newest cluster key yet", 1000));
     }
-    if trust.keys.len() >= CLUSTER_KEYS_MAX {
+    // The last place is kept for `--now`, which adds its key before it invalidates the others.
+    if trust.keys.len() + usize::from(!alone) >= CLUSTER_KEYS_MAX {
         return Err(Rejection::wrong_state(
             "the cluster",
-            format!("using {CLUSTER_KEYS_MAX} keys, which is the maximum"),
+            format!("using {} keys, which is the maximum", trust.keys.len()),
             "invalidate the older ones first: schedcli cluster rotate-key --now",
         ));
     }
@@ -194,15 +199,26 @@ mod tests {
     }
 
     #[test]
+    fn ordinary_rotations_leave_room_for_the_one_that_invalidates_older_keys() {
+        let keys = (1..CLUSTER_KEYS_MAX as u32).map(|epoch| (epoch, [epoch as u8; 16])).collect();
+        let trust = ClusterKeyRecord { keys, ..ClusterKeyRecord::default() };
+        let own = Fingerprint([CLUSTER_KEYS_MAX as u8 - 1; 16]);
+        assert!(check_can_add_key(&trust, own, true, false).is_err());
+        assert_eq!(check_can_add_key(&trust, own, true, true), Ok(()));
+    }
+
+    #[test]
     fn only_the_owner_of_the_newest_key_can_add_another() {
         let mut trust =
             ClusterKeyRecord { keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]), ..ClusterKeyRecord::default() };
-        assert_eq!(check_can_add_key(&trust, Fingerprint([1; 16]), true), Ok(()));
-        assert!(check_can_add_key(&trust, Fingerprint([0; 16]), true).is_err());
-        assert_eq!(check_can_add_key(&trust, Fingerprint([0; 16]), false), Ok(()), "the newest is lost");
-        assert!(check_can_add_key(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false).is_err());
+        assert_eq!(check_can_add_key(&trust, Fingerprint([1; 16]), true, false), Ok(()));
+        assert!(check_can_add_key(&trust, Fingerprint([0; 16]), true, false).is_err());
+        assert_eq!(check_can_add_key(&trust, Fingerprint([0; 16]), false, false), Ok(()), "the newest is lost");
+        assert!(check_can_add_key(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false, false).is_err());
         trust.keys = (0..CLUSTER_KEYS_MAX as u32).map(|epoch| (epoch, [epoch as u8; 16])).collect();
         let newest = Fingerprint([CLUSTER_KEYS_MAX as u8 - 1; 16]);
-        assert!(check_can_add_key(&trust, newest, true).unwrap_err().to_string().contains("which is the maximum"));
+        assert!(
+            check_can_add_key(&trust, newest, true, false).unwrap_err().to_string().contains("which is the maximum")
+        );
     }
 }
