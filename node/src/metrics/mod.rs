@@ -238,7 +238,7 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
             m.refused_by_peers,
         ),
         ("appends_sent", "Messages to followers with entries, or only with a commit index", m.appends_sent),
-        ("heartbeats_sent", "Heartbeats sent to followers; a quorum round sends one to each", m.heartbeats_sent),
+        ("peer_heartbeats_sent", "Heartbeats sent to followers; a quorum round sends one to each", m.heartbeats_sent),
         ("quorum_rounds", "Rounds in which a quorum was asked to confirm this leader", m.quorum_rounds),
         ("log_syncs", "Synced writes of the log", m.log_syncs),
     ] {

@@ -415,6 +415,10 @@ async fn invalid_bytes_close_the_connection_but_not_the_node() {
     http.read_to_string(&mut text).await.unwrap();
     assert!(text.starts_with("HTTP/1.1 200"), "{text}");
     assert!(text.contains("sched_connections_timed_out_total 1"), "{text}");
+    let mut families = std::collections::BTreeSet::new();
+    for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {
+        assert!(families.insert(line), "twice: {line}");
+    }
     one.submit(sample(after_delay(1))).await.unwrap();
     one.node.stop().await;
 }

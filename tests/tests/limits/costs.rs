@@ -15,7 +15,7 @@ const IDLE_WINDOW: Duration = Duration::from_secs(10);
 /// Returns the log entries, appends, heartbeats and quorum rounds of a leader so far.
 async fn count_messages(leader: &Node) -> Result<Vec<f64>> {
     let mut counts = Vec::new();
-    for name in ["proposed_entries", "appends_sent", "heartbeats_sent", "quorum_rounds"] {
+    for name in ["proposed_entries", "appends_sent", "peer_heartbeats_sent", "quorum_rounds"] {
         counts.push(leader.metric(&format!("sched_{name}_total")).await?);
     }
     Ok(counts)
