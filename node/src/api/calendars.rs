@@ -18,7 +18,7 @@ use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
-use sched_core::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys, read_record};
+use sched_core::tables::{Key, Table, View, decode_trailing_task_id, keys, read_record};
 use sched_core::task::validate;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{
@@ -152,11 +152,9 @@ pub(crate) async fn list(api: &CallerApi, call: ListCalendarsRequest) -> Result<
     let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
     let (view, access) = api.read(Call::ListCalendars).await?;
     access.check_call(Call::ListCalendars, Some(&namespace))?;
-    let (from, to) = keys::Calendar::with(&namespace).all();
-    let most = usize::try_from(CALENDARS_MAX).unwrap_or(usize::MAX);
     let mut calendars = Vec::new();
-    for (key, value) in view.scan(Table::Calendars, &from, &to, most).or_stop() {
-        let calendar: Calendar = decode_record(Table::Calendars, &key, &value).or_stop();
+    for (key, calendar) in keys::Calendar::with(&namespace).records::<Calendar>(&view, CALENDARS_MAX as usize).or_stop()
+    {
         let (_, name) = keys::Calendar::decode(&key).unwrap_or_default();
         calendars.push(v1::CalendarSummary {
             source: visible_source(&view, &access, &namespace, name, &calendar.spec),

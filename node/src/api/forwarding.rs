@@ -59,7 +59,7 @@ async fn admit_and_route(
     api.counters.calls.add(1);
     let extensions = request.extensions();
     let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
-        return Err(status::internal_error("a call that has not passed the gate"));
+        return Err(status::internal_error("a call that has not passed the authenticator"));
     };
     let mut place = call.answered_by();
     if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(LOCAL_READ) {

@@ -162,17 +162,12 @@ impl RunFilter {
             && self.calls.as_ref().is_none_or(|calls| calls.matches(run))
             // The queue of a call may be its job's, so `list_runs` compares it after the conversion.
             && (self.queue.is_none() || self.queue == run.queue || run.call.is_some())
-            && !self.is_before_range(run.scheduled_at)
+            && self.since.is_none_or(|since| run.scheduled_at >= since)
             && self.until.is_none_or(|until| run.scheduled_at < until)
     }
 
     fn allows_any(&self, states: &[RunState]) -> bool {
         self.states.is_empty() || self.states.iter().any(|state| states.contains(state))
-    }
-
-    /// Whether `due` is before the start of the filter's time range.
-    fn is_before_range(&self, due: Timestamp) -> bool {
-        self.since.is_some_and(|since| due < since)
     }
 }
 

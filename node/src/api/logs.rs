@@ -70,9 +70,10 @@ pub(crate) async fn stream_attempt_output(
         let _held = permit;
         let reader = Reader { api, access, id, attempt: call.attempt, follow: call.follow, tx: tx.clone() };
         let read = async {
+            let attempt = reader.wait_for_attempt().await?;
             match call.tail {
-                Some(tail) => reader.send_tail(tail).await,
-                None => reader.send_from_offset(call.offset).await,
+                Some(tail) => reader.send_tail(attempt, tail).await,
+                None => reader.send_from_offset(attempt, call.offset).await,
             }
         };
         tokio::select! {
@@ -112,8 +113,7 @@ enum OutputPiece {
 
 impl Reader {
     /// Sends all output from an offset on.
-    async fn send_from_offset(&self, mut offset: u64) -> Result<(), Status> {
-        let attempt = self.wait_for_attempt().await?;
+    async fn send_from_offset(&self, attempt: u32, mut offset: u64) -> Result<(), Status> {
         if attempt == 0 {
             return self.send(0, offset, Bytes::new(), true, false).await;
         }
@@ -144,8 +144,7 @@ impl Reader {
     /// Sends the last `bytes` bytes of the output, then keeps sending new output if `follow` is set. If the worker reports the output's
     /// size, earlier bytes are skipped. If the worker reports no size, the whole output is read. Reading it all is cheap, because workers
     /// that report no size keep little output.
-    async fn send_tail(&self, bytes: u64) -> Result<(), Status> {
-        let attempt = self.wait_for_attempt().await?;
+    async fn send_tail(&self, attempt: u32, bytes: u64) -> Result<(), Status> {
         let (mut offset, mut kept, mut ended) = (0, VecDeque::new(), attempt == 0);
         let mut first_size = None;
         while !ended {
@@ -181,7 +180,7 @@ impl Reader {
         while let Some(chunk) = kept.pop_front() {
             self.forward(attempt, chunk, ended && kept.is_empty()).await;
         }
-        if ended { Ok(()) } else { self.send_from_offset(offset).await }
+        if ended { Ok(()) } else { self.send_from_offset(attempt, offset).await }
     }
 
     /// Passes a worker's chunk on to the reader.

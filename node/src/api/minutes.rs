@@ -181,8 +181,7 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
         Ok((id, decode_record(Table::Status, key, value)?))
     };
     if all <= FULL_SCAN_TASKS_MAX {
-        let pairs =
-            view.scan(Table::Status, &[], &END_KEY, usize::try_from(FULL_SCAN_TASKS_MAX).unwrap_or(usize::MAX))?;
+        let pairs = view.scan(Table::Status, &[], &END_KEY, FULL_SCAN_TASKS_MAX as usize)?;
         return pairs.iter().map(decode).collect();
     }
     let meta = state::read_counters_and_flags(view)?;
@@ -195,7 +194,7 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
         // Task ids are far below 2^53, so `used * n` cannot overflow.
         let first = TaskId((skipped + used * n / SAMPLE_SIZE).max(after));
         let next = view.scan(Table::Status, &Key::Status(first).encode(), &END_KEY, 1)?;
-        tasks.extend(next.iter().map(decode).collect::<Result<Vec<_>, StorageFault>>()?);
+        tasks.extend(next.first().map(decode).transpose()?);
     }
     Ok(tasks)
 }

@@ -325,6 +325,8 @@ fn search_occurrences(
         return (is_within.then_some(first).into_iter().collect(), false);
     }
     let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
+    // Occurrences before the range use up the count too. Counting them has its own step budget, to leave enough for the search below.
+    let left = left.map(|left| left - Occurrences::new(recurrence, calendars).count_in(first, from, left).0);
     let left = left.map_or(usize::MAX, |left| usize::try_from(left).unwrap_or(usize::MAX));
     let mut next = if is_open && first >= from {
         NextOccurrence::At(first)
@@ -424,6 +426,20 @@ mod tests {
             cursor = page.cursor;
         }
         assert_eq!(found, [1, 2, 3]);
+    }
+
+    #[test]
+    fn occurrences_before_the_range_use_up_the_count() {
+        let mut tables = MemTables::new();
+        let schedule = Schedule::Every { every_ms: 100_000, anchor: Timestamp::EPOCH };
+        let mut spec = TaskSpec::new(schedule, EncodedAction::default());
+        spec.name = Some("thrice".to_owned());
+        spec.bounds.count = Some(3);
+        let Command::Submit { spec, policy, .. } = submit(spec) else { unreachable!() };
+        apply(&mut tables, 1, 5, Command::Submit { spec, policy, first: NextRun::At(at_second(100)) });
+        let range = (at_second(250), at_second(1000));
+        let past = TimelineRows::default().with_due_tasks(&tables, range.1, &[]).unwrap();
+        assert_eq!(build_page(&tables, past, &Filter::default(), range, 10).tasks[0].ahead_unix_ms, [300_000]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::auth::{Caller, reporter};
 use crate::shared::{SharedNodeState, offload};
 use crate::status;
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use sched_core::Timestamp;
 use sched_core::tables::codec::{self, Kind};
 use sched_proto::v1::maintenance_client::MaintenanceClient;
@@ -108,7 +108,7 @@ pub(crate) async fn open_backup_stream(
     // Copy the state only when the stream is first polled, so that the reply can start before the copy is ready.
     let copy = stream::once(async move {
         reporter::report_backup(&shared, &caller, &message).await;
-        StateCopy::create(&shared, &message).await.map(StateCopy::into_chunks)
+        copy_state(&shared, &message).await
     });
     Ok(Box::pin(copy.try_flatten()))
 }
@@ -137,82 +137,50 @@ async fn request_from_follower(shared: &SharedNodeState, call: &Request<BackupRe
     None
 }
 
-/// A consistent copy of this node's state.
-struct StateCopy {
-    reader: Arc<dyn SnapshotReader>,
-    /// The start of the backup file: magic bytes, header and manifest.
-    head: Bytes,
-    at: Timestamp,
-    node: u64,
+/// Makes a consistent copy of this node's state, and returns its chunks.
+async fn copy_state(shared: &SharedNodeState, call: &BackupRequest) -> Result<ChunkStream, Status> {
+    // Try to catch up, so that the copy contains everything acknowledged before the call. If there is no quorum, copy this node's
+    // current state instead.
+    if let Err(error) = shared.replica.read_barrier().await {
+        tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
+    }
+    let reader = shared.replica.snapshot_now().await.map_err(backup_error)?;
+    let reader = reader.ok_or_else(|| backup_error("the node has no state yet"))?;
+    let meta = shared.metadata();
+    let cluster = shared.cluster_id();
+    let head = BackupHeader {
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        level: meta.level,
+        at: meta.now,
+        cluster,
+        keys: export_keys(shared, call).await?,
+    };
+    let data = Bytes::from(encode_preamble(&head, reader.manifest()));
+    let bytes = data.len() as u64 + reader.manifest().total_bytes();
+    let end = BackupEnd { bytes, at_unix_ms: head.at.as_millis(), node: shared.replica.node().0 };
+    Ok(stream_chunks(data, reader, end))
 }
 
-/// The part of a backup to send next.
-enum StreamPosition {
-    Head,
-    File { number: usize, offset: u64 },
-    End,
-}
-
-impl StateCopy {
-    async fn create(shared: &SharedNodeState, call: &BackupRequest) -> Result<Self, Status> {
-        // Try to catch up, so that the copy contains everything acknowledged before the call. If there is no quorum, copy this node's
-        // current state instead.
-        if let Err(error) = shared.replica.read_barrier().await {
-            tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
-        }
-        let reader = shared.replica.snapshot_now().await.map_err(backup_error)?;
-        let reader = reader.ok_or_else(|| backup_error("the node has no state yet"))?;
-        let meta = shared.metadata();
-        let cluster = shared.cluster_id();
-        let head = BackupHeader {
-            release: env!("CARGO_PKG_VERSION").to_owned(),
-            level: meta.level,
-            at: meta.now,
-            cluster,
-            keys: export_keys(shared, call).await?,
+/// Returns the chunks of a backup: its preamble, the files of the copy, and the mark of its end.
+fn stream_chunks(preamble: Bytes, reader: Arc<dyn SnapshotReader>, end: BackupEnd) -> ChunkStream {
+    // The position is the number of a file and an offset in it, or `None` after the last chunk.
+    let start = (reader, RateLimiter::new(BYTES_PER_SECOND), Some((0_usize, 0_u64)));
+    let rest = stream::try_unfold(start, move |(reader, mut pace, position)| async move {
+        let Some((number, offset)) = position else { return Ok(None) };
+        let Some(file) = reader.manifest().files.get(number) else {
+            return Ok(Some((BackupChunk { data: Bytes::new(), end: Some(end) }, (reader, pace, None))));
         };
-        Ok(Self {
-            head: encode_preamble(&head, reader.manifest()).into(),
-            reader,
-            at: head.at,
-            node: shared.replica.node().0,
-        })
-    }
-
-    fn into_chunks(self) -> impl Stream<Item = Result<BackupChunk, Status>> + Send {
-        let start = (self, RateLimiter::new(BYTES_PER_SECOND), StreamPosition::Head, 0);
-        stream::try_unfold(start, |(copy, mut pace, place, sent)| async move {
-            let (data, next) = match place {
-                StreamPosition::End => return Ok(None),
-                StreamPosition::Head => (copy.head.clone(), StreamPosition::File { number: 0, offset: 0 }),
-                StreamPosition::File { number, offset } => match copy.reader.manifest().files.get(number) {
-                    None => {
-                        let end = BackupEnd { bytes: sent, at_unix_ms: copy.at.as_millis(), node: copy.node };
-                        let last = BackupChunk { data: Bytes::new(), end: Some(end) };
-                        return Ok(Some((last, (copy, pace, StreamPosition::End, sent))));
-                    }
-                    Some(file) => {
-                        let (reader, name, size) = (copy.reader.clone(), file.name.clone(), file.size);
-                        let data =
-                            offload(move || reader.read(&name, offset, CHUNK_BYTES)).await?.map_err(backup_error)?;
-                        let offset = offset + data.len() as u64;
-                        if data.is_empty() && offset < size {
-                            return Err(backup_error("a file of the copy ends early"));
-                        }
-                        pace.wait(data.len()).await;
-                        let next = if offset == size {
-                            StreamPosition::File { number: number + 1, offset: 0 }
-                        } else {
-                            StreamPosition::File { number, offset }
-                        };
-                        (data, next)
-                    }
-                },
-            };
-            let sent = sent + data.len() as u64;
-            Ok::<_, Status>(Some((BackupChunk { data, end: None }, (copy, pace, next, sent))))
-        })
-    }
+        let (owned, name, size) = (reader.clone(), file.name.clone(), file.size);
+        let data = offload(move || owned.read(&name, offset, CHUNK_BYTES)).await?.map_err(backup_error)?;
+        let offset = offset + data.len() as u64;
+        if data.is_empty() && offset < size {
+            return Err(backup_error("a file of the copy ends early"));
+        }
+        pace.wait(data.len()).await;
+        let next = if offset == size { (number + 1, 0) } else { (number, offset) };
+        Ok::<_, Status>(Some((BackupChunk { data, end: None }, (reader, pace, Some(next)))))
+    });
+    Box::pin(stream::iter([Ok(BackupChunk { data: preamble, end: None })]).chain(rest))
 }
 
 /// Encodes the start of a backup file: magic bytes, header and manifest.

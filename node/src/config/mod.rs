@@ -272,6 +272,11 @@ impl Config {
         self.owner.restrict_to_node(rustix::process::geteuid().is_root(), is_own)
     }
 
+    /// Returns the built-in worker's name. If it only makes backups, a suffix leaves the node's name free for a `schedworker`.
+    pub(crate) fn worker_name(&self) -> String {
+        self.name.clone() + if self.runs_tasks() { "" } else { ".node" }
+    }
+
     /// Whether the node's built-in worker runs users' tasks.
     pub fn runs_tasks(&self) -> bool {
         self.owner.allow_actions.names().is_none_or(|names| !names.is_empty())

@@ -71,20 +71,16 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
 }
 
 fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), StorageFault> {
-    let mut ended = batch.iter().filter_map(|effect| match effect {
-        LeaderHint::RunClosed { run, .. } => Some(*run),
-        _ => None,
-    });
-    let Some(first) = ended.next() else { return Ok(()) };
-    let view = shared.replica.view();
-    let cluster = shared.cluster_id();
-    for id in std::iter::once(first).chain(ended) {
+    let mut source = None;
+    for effect in batch {
+        let LeaderHint::RunClosed { run: id, .. } = *effect else { continue };
+        let (view, cluster) = &*source.get_or_insert_with(|| (shared.replica.view(), shared.cluster_id()));
         // Skip the run if it has been deleted or retried since it ended.
-        let (Some(run), Some(task)) = (state::read_run(&view, id)?, state::task(&view, id.task)?) else {
+        let (Some(run), Some(task)) = (state::read_run(view, id)?, state::task(view, id.task)?) else {
             continue;
         };
         if run.state.is_terminal() {
-            for span in build_spans(&cluster, &run, &task) {
+            for span in build_spans(cluster, &run, &task) {
                 shared.tracer.record(span);
             }
         }

@@ -39,9 +39,7 @@ impl EmbeddedWorker {
     ) -> Result<Self, WorkerError> {
         let (tx, nodes) = watch::channel(Vec::new());
         let options = WorkerOptions {
-            // If the built-in worker only makes backups, add a suffix to its name. This leaves the node's name free for a `schedworker` on
-            // the same machine.
-            name: shared.config.name.clone() + if shared.config.runs_tasks() { "" } else { ".node" },
+            name: shared.config.worker_name(),
             slots: shared.config.slots,
             labels: shared.config.labels.clone(),
             dedicated: false,

@@ -148,7 +148,7 @@ impl SharedNodeState {
 
     /// Returns the fault of this node's own worker.
     pub(crate) fn worker_fault(&self) -> Option<v1::WorkerFault> {
-        let worker = self.config.name.clone();
+        let worker = self.config.worker_name();
         let reason = self.worker_fault.get()?.clone();
         Some(v1::WorkerFault { worker, reason })
     }

@@ -1,16 +1,15 @@
 //! Reads the audit log.
 
 use crate::api::CallerApi;
-use crate::api::lists::page_size;
+use crate::api::lists::{page_size, parse_optional_instant};
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::{AuditLine, first_line_since};
 use sched_core::call::Call;
-use sched_core::tables::{AuditLogPart, AuditLogPosition, Table, View, decode_record, keys};
+use sched_core::tables::{AuditLogPart, Table, View, decode_record, keys};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::access::audit_line_to_wire;
-use sched_proto::convert::from_wire;
 use sched_proto::v1::{AuditPart, AuditReply, AuditRequest};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -71,8 +70,8 @@ fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
         let problem = "needs a part: each has its own numbers; use the time instead";
         return Err(Rejection::invalid("from", problem).into());
     }
-    let since = call.since_unix_ms.map(|ms| from_wire::instant("since", ms));
-    Ok(Query { logs, from: call.from, since: since.transpose()?, limit: page_size(call.limit)? })
+    let since = parse_optional_instant("since", call.since_unix_ms)?;
+    Ok(Query { logs, from: call.from, since, limit: page_size(call.limit)? })
 }
 
 impl Query {
@@ -86,9 +85,16 @@ impl Query {
                 Some(since) => first_line_since(view, *log, head, since)?,
                 None => self.from.max(head.first),
             };
-            let found = self.read_log_lines(view, *log, head, first)?;
-            next = first + found.len() as u64;
-            lines.extend(found);
+            next = first;
+            // No line with this number has been written yet.
+            if first >= head.next {
+                continue;
+            }
+            let (from, to) = keys::Audit::with(*log).starting_at(first);
+            for (key, value) in view.scan(Table::Audit, &from, &to, self.limit)? {
+                lines.push((*log, next, decode_record::<AuditLine>(Table::Audit, &key, &value)?));
+                next += 1;
+            }
         }
         if self.logs.len() > 1 {
             lines.sort_by_key(|(log, number, line)| (line.at, line.index, *log, *number));
@@ -96,26 +102,6 @@ impl Query {
             next = 0;
         }
         Ok((lines, next))
-    }
-
-    fn read_log_lines(
-        &self,
-        view: &impl View,
-        log: AuditLogPart,
-        head: &AuditLogPosition,
-        first: u64,
-    ) -> Result<Vec<NumberedLine>, StorageFault> {
-        // No line with this number has been written yet.
-        if first >= head.next {
-            return Ok(Vec::new());
-        }
-        let (from, to) = keys::Audit::with(log).starting_at(first);
-        let pairs = view.scan(Table::Audit, &from, &to, self.limit)?;
-        let decode = |(number, (key, value)): (u64, &(Vec<u8>, Vec<u8>))| {
-            let line: AuditLine = decode_record(Table::Audit, key, value)?;
-            Ok::<NumberedLine, StorageFault>((log, number, line))
-        };
-        (first..).zip(&pairs).map(decode).collect()
     }
 }
 

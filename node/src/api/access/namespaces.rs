@@ -7,7 +7,7 @@ use sched_core::access::Namespace;
 use sched_core::call::Call;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::NAMESPACES_MAX;
-use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
+use sched_core::tables::{Key, keys, read_record};
 use sched_proto::convert::access::{namespace_to_wire, rules_from_wire, rules_to_wire};
 use sched_proto::v1::{
     self, DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceRequest,
@@ -44,11 +44,8 @@ pub(super) async fn delete(
 
 pub(super) async fn list(api: &CallerApi, _: ListNamespacesRequest) -> Result<ListNamespacesReply, ApiError> {
     let (view, _) = api.read(Call::ListNamespaces).await?;
-    let (from, to) = keys::Namespace::all();
-    let most = usize::try_from(NAMESPACES_MAX).unwrap_or(usize::MAX);
     let mut namespaces = Vec::new();
-    for (key, value) in view.scan(Table::Access, &from, &to, most).or_stop() {
-        let namespace: Namespace = decode_record(Table::Access, &key, &value).or_stop();
+    for (key, namespace) in keys::Namespace::prefix().records::<Namespace>(&view, NAMESPACES_MAX as usize).or_stop() {
         namespaces.push(namespace_to_wire(keys::Namespace::decode(&key).unwrap_or_default(), &namespace));
     }
     Ok(ListNamespacesReply { namespaces })

@@ -180,6 +180,7 @@ pub(crate) async fn answer(api: &CallerApi, mut call: v1::AnswerRequest) -> Resu
     if let Some(reply) = context.reply_for_repeated_request(&view, Call::Answer)? {
         return run_reply(&reply);
     }
+    disk_guard::reject_if_disks_low(&api.leadership)?;
     let run = match (call.run, call.task, call.key) {
         (run, None, None) => from_wire::run_id(run)?,
         (None, task, key) => find_unfinished_run(&view, &access, task, key)?,

@@ -33,9 +33,6 @@ use sched_proto::v1::{
     TaskReply, UpdateRequest,
 };
 
-/// Maximum number of entries read from the index of ended runs in one round of deleting history.
-const INDEX_READS_PER_ROUND_MAX: usize = 4096;
-
 pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task.clone())?;
@@ -266,24 +263,19 @@ impl HistoryScan {
         };
         let (first, to) = keys::EndedOfTask::with(self.task).with(outcome).all();
         let from = self.from.take().unwrap_or(first);
-        let (mut numbers, mut read, mut last) = (Vec::new(), 0, None);
-        for (key, _) in view.scan(Table::Ended, &from, &to, INDEX_READS_PER_ROUND_MAX)? {
-            if numbers.len() == ITEMS_PER_COMMAND_MAX {
-                break;
-            }
-            read += 1;
-            let number = decode_trailing_number(&key);
+        let page = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
+        let mut numbers = Vec::new();
+        for (key, _) in &page {
+            let number = decode_trailing_number(key);
             let number = number.ok_or_else(|| StorageFault::Inconsistent("key of an ended run of a task".into()))?;
             let run = state::read_run(view, RunId::new(self.task, number))?;
             if run.is_some_and(|run| run.ended_at.is_some_and(|at| at < self.before)) {
                 numbers.push(number);
             }
-            last = Some(key);
         }
-        match last {
-            Some(mut last) if read == INDEX_READS_PER_ROUND_MAX || numbers.len() == ITEMS_PER_COMMAND_MAX => {
-                last.push(0);
-                self.from = Some(last);
+        match page.last() {
+            Some((last, _)) if page.len() == ITEMS_PER_COMMAND_MAX => {
+                self.from = Some([last.as_slice(), &[0]].concat())
             }
             _ => drop(self.outcomes.pop()),
         }

@@ -127,10 +127,6 @@ fn to_ready_position((class, priority): PartitionId, (due, run): SortKey) -> Rea
     ReadyPosition { class, priority, due, run }
 }
 
-fn decode_ready_key(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
-    keys::Ready::parts(key)
-}
-
 fn may_be_prefetched(view: &impl View, id: RunId, status: &LastRead<TaskStatus>) -> Result<bool, StorageFault> {
     let found = state::read_run(view, id)?.zip(status.read(view, Key::Status(id.task))?);
     Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task) && !is_large_call(&run)))
@@ -294,7 +290,7 @@ impl ReadyList {
         };
         let [from, to] = [part.head, SORT_KEY_MAX].map(|order| Key::Ready(to_ready_position(id, order)).encode());
         for (key, _) in view.scan(Table::Ready, &from, &to, ENTRIES_PER_PARTITION_READ)? {
-            let ReadyPosition { due, run, .. } = decode_ready_key(&key)?;
+            let ReadyPosition { due, run, .. } = keys::Ready::parts(&key)?;
             page.push_back((due, run));
         }
         part.head = page.front().copied().unwrap_or(SORT_KEY_MAX);
@@ -319,7 +315,7 @@ impl ReadyList {
         for _ in 0..READS_PER_BATCH_MAX {
             let Some(from) = self.search.take() else { break };
             if let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.first() {
-                let first = decode_ready_key(key)?;
+                let first = keys::Ready::parts(key)?;
                 self.add(first);
                 self.search = Some(Key::Ready(to_ready_position((first.class, first.priority), SORT_KEY_MAX)).encode());
             }
