@@ -99,7 +99,6 @@ impl StepWriter {
                 if *takes_text {
                     writeln!(io::stdout(), "{answer}")?;
                 } else if answer_to_json(&answer) != "true" {
-                    // An early answer can be anything, and only a yes approves.
                     let by = if step.by.is_empty() { "the timeout" } else { &step.by };
                     output::print_warning(&format!("step {:?} was rejected by {by}", step.name));
                     return Ok(1);
@@ -144,14 +143,12 @@ impl StepWriter {
         loop {
             let socket =
                 File::options().read(true).custom_flags(O_PATH).open(path).map_err(CliError::usage_of(path))?;
-            match exchange(&socket, &request).unwrap_or_default().split_first() {
-                Some((b'-', message)) => return Err(String::from_utf8_lossy(message).into_owned().into()),
-                Some((_, reply)) => {
-                    if let Ok(reply) = v1::WriteStepReply::decode_length_delimited(reply) {
-                        return Ok(reply);
-                    }
-                }
-                None => {}
+            let reply = exchange(&socket, &request).unwrap_or_default();
+            if let Some(message) = reply.strip_prefix(b"-") {
+                return Err(String::from_utf8_lossy(message).into_owned().into());
+            }
+            if let Some(Ok(reply)) = reply.strip_prefix(b"+").map(v1::WriteStepReply::decode_length_delimited) {
+                return Ok(reply);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

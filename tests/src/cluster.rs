@@ -496,7 +496,8 @@ impl Cluster {
         self.enqueue(&[flags, &["--"], &argv].concat()).await
     }
 
-    /// Enqueues a shell script that has one try, runs in the cluster's folder and can call `schedcli`. Returns the id of its first run.
+    /// Enqueues a shell script that runs in the cluster's folder and can call `schedcli`. It has one try, unless `flags` has `--tries`.
+    /// Returns the id of its first run.
     ///
     /// # Errors
     /// As [`Cluster::enqueue`].
@@ -507,7 +508,8 @@ impl Cluster {
             std::fs::copy(program, copy)?;
         }
         let script = format!("cd {:?}; PATH=$PWD:$PATH\n{script}", self.folder());
-        let task = self.enqueue(&[flags, &["--tries", "1", "--", "/bin/sh", "-c", &script]].concat()).await?;
+        let tries: &[&str] = if flags.contains(&"--tries") { &[] } else { &["--tries", "1"] };
+        let task = self.enqueue(&[flags, tries, &["--", "/bin/sh", "-c", &script]].concat()).await?;
         Ok(format!("{task}:1"))
     }
 

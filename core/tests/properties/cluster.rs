@@ -18,6 +18,7 @@ use sched_core::ids::TaskRef;
 use sched_core::plan::{self, WorkerRequirements};
 use sched_core::run::WaitReason::{Absent, Blocked, Delayed, Needing, Ready};
 use sched_core::run::reason::NoRunReason;
+use sched_core::run::steps::{Step, StepState};
 use sched_core::run::{Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::tables::codec::{self, Kind as Record};
@@ -199,7 +200,7 @@ impl Records {
             now,
             is_shut_down: self.meta().shutdown.is_some(),
             tasks: ids.map(|id| (id, self.show_task(id))).collect(),
-            runs: runs.iter().map(|(_, run)| (key(run.id), show_run(run, &usable))).collect(),
+            runs: runs.iter().map(|(_, run)| (key(run.id), show_run(&self.0, run, &usable))).collect(),
             workers: sessions().map(|s| (s.worker.clone(), is_in_contact(s))).collect(),
             notifications: notifications.into_iter().filter_map(event).collect(),
             records: self,
@@ -458,7 +459,19 @@ impl Records {
     }
 }
 
-fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
+fn show_step(tables: &MemTables, run: RunId, step: Step) -> (String, state::RunStep) {
+    let subtasks = step.read_subtasks(tables, run).expect("readable");
+    let shown = state::RunStep {
+        is_closed: step.state.is_closed(),
+        value: (step.state == StepState::Finished).then(|| format!("{} {subtasks:?}", step.value)),
+        number: step.number,
+        until: step.until.map(Timestamp::as_millis),
+        subtasks: subtasks.iter().map(|subtask| key(subtask.run)).collect(),
+    };
+    (step.name, shown)
+}
+
+fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run {
     let origin = match run.origin {
         RunOrigin::Call => Origin::Call,
         RunOrigin::Manual(_) => Origin::Hand,
@@ -481,6 +494,7 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
     let requirements = WorkerRequirements::from_run(run);
     let suitable = sessions.iter().filter(|s| !run.state.is_terminal() && requirements.allows_session(s));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let steps = Step::read_all(tables, run).expect("readable");
     state::Run {
         origin,
         is_backfill: run.origin.is_backfill(),
@@ -505,6 +519,8 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
         is_parent: run.is_parent(),
         has_children: run.children.is_some(),
         workers: suitable.map(|session| session.worker.clone()).collect(),
+        steps: steps.into_iter().map(|step| show_step(tables, run.id, step)).collect(),
+        must_suspend: run.awaited_step().is_some(),
     }
 }
 

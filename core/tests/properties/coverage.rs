@@ -2,9 +2,10 @@
 //!
 //! Two verbs meet during the life of a task, and so do a verb and a kind of schedule. A policy meets what happens while the task states it.
 //! A verb for the whole cluster counts for each task that has not ended.
+//! The verbs for steps are too rare for all pairs: each must only have had an effect.
 
 use crate::cluster::policy_names;
-use crate::history::{SCHEDULES, Timing, VERBS};
+use crate::history::{SCHEDULES, STEP_VERBS, Timing, VERBS};
 use crate::world::{Event, Trace};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +13,9 @@ type Pair = (&'static str, &'static str);
 
 /// Ways in which a client's command arrives. They count as verbs.
 const TIMINGS: [(Timing, &str); 2] = [(Timing::Overtaken, "overtaken"), (Timing::Repeated, "repeated")];
+
+/// A gather whose subtasks have all finished.
+const JOIN: Pair = ("step-gather", "join");
 
 const NOT_FOR_JOBS: [&str; 6] = ["rename", "now", "at", "before", "after", "after_each"];
 
@@ -47,6 +51,7 @@ impl Coverage {
         for (verb, schedules) in IMPOSSIBLE {
             missing.retain(|found| schedules.iter().all(|schedule| pair(verb, schedule) != *found));
         }
+        missing.extend(STEP_VERBS.iter().map(|(verb, _)| (*verb, "effect")).chain([JOIN]));
         let possible = missing.len();
         Self { missing, possible }
     }
@@ -54,6 +59,14 @@ impl Coverage {
     pub(crate) fn add(&mut self, trace: &Trace) {
         let mut lives: BTreeMap<u64, BTreeSet<&'static str>> = BTreeMap::new();
         for event in trace.events.iter().filter(|event| !event.verb.is_empty() && !event.effects.is_refused) {
+            if let Some(key) = event.run()
+                && event.before.runs.get(&key) != event.after.runs.get(&key)
+            {
+                self.missing.remove(&(event.verb, "effect"));
+            }
+            if event.after.steps().any(|(.., step)| step.value.is_some() && !step.subtasks.is_empty()) {
+                self.missing.remove(&JOIN);
+            }
             let is_concerned = |id: u64| match event.task {
                 Some(named) => named == id,
                 None if event.verb == "retention" => event.line.split(' ').any(|word| word == id.to_string()),

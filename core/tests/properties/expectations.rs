@@ -60,6 +60,10 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     group_serves_regular_runs_first,
     retry_starts_a_waiting_run,
     tries_keep_the_present_limit,
+    finished_step_keeps_its_value,
+    only_the_current_attempt_writes_steps,
+    suspended_run_holds_no_slot,
+    gather_closes_after_its_subtasks,
     rejection_changes_nothing,
     repetition_changes_nothing,
     namespaces_are_independent,
@@ -905,7 +909,7 @@ fn retry_starts_a_waiting_run(trace: &Trace) -> Verdict {
 }
 
 /// A run that has failed as often as `--tries` now allows gets no other try, unless an operator asks for it. A try that has begun goes on
-/// after a snooze or a loss.
+/// after a snooze or a loss. Each step gets all tries.
 fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
     let mut failures: BTreeMap<RunKey, u32> = BTreeMap::new();
     let mut begun: BTreeSet<(RunKey, u32)> = BTreeSet::new();
@@ -917,7 +921,9 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
             let was_executing = event.before.runs.get(&key).is_some_and(|run| run.phase == Phase::Executing);
             if event.is_accepted("fail") && was_executing {
                 *failures.entry(key).or_default() += 1;
-            } else if event.is_accepted("retry") || event.is_accepted("resolve") {
+            } else if event.command() == "step" && event.before.runs.get(&key) != event.after.runs.get(&key) {
+                failures.remove(&key);
+            } else if ["retry", "retry-from", "resolve"].iter().any(|verb| event.is_accepted(verb)) {
                 let is_child =
                     |other: &RunKey| event.before.runs.get(other).is_some_and(|run| run.parent == Some(key.1));
                 failures.retain(|other, _| *other != key && !(other.0 == key.0 && is_child(other)));
@@ -930,6 +936,85 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
                 "run {} starts after {failed} of {tries} tries",
                 run_word(key)
             );
+        }
+        Ok(())
+    })
+}
+
+/// A finished step keeps its value until its run is deleted, or is retried from that step or an earlier one.
+fn finished_step_keeps_its_value(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, name, old) in
+            event.before.steps().filter(|(key, _, old)| old.value.is_some() && event.after.runs.contains_key(key))
+        {
+            let from =
+                event.line.split(' ').nth(2).filter(|_| event.is_accepted("retry-from") && event.run() == Some(key));
+            let is_removed =
+                from.and_then(|from| event.before.step(key, from)).is_some_and(|from| from.number <= old.number);
+            let new = event.after.step(key, name);
+            ensure!(new == (!is_removed).then_some(old), "step {name} of run {} becomes {new:?}", run_word(key));
+        }
+        Ok(())
+    })
+}
+
+/// A step is refused unless it comes from the attempt that executes its run.
+fn only_the_current_attempt_writes_steps(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        if let Some(key) = event.run().filter(|_| event.command() == "step" && !event.effects.is_refused) {
+            ensure!(is_from_current_attempt(event, key), "an old attempt writes a step of run {}", run_word(key));
+        }
+        Ok(())
+    })
+}
+
+fn is_from_current_attempt(event: &Event, key: RunKey) -> bool {
+    let run = event.before.runs.get(&key).filter(|run| run.phase == Phase::Executing);
+    let sent = event.line.split(' ').find_map(|word| word.strip_prefix("token="));
+    run.and_then(|run| run.attempt.as_ref()).is_some_and(|(token, _)| sent == Some(token))
+}
+
+/// After the snooze of an attempt that has met an open step, no worker has the run until a step is over or the run is retried.
+fn suspended_run_holds_no_slot(trace: &Trace) -> Verdict {
+    let mut awaited: BTreeSet<(RunKey, &str)> = BTreeSet::new();
+    let mut suspended: BTreeSet<RunKey> = BTreeSet::new();
+    for_each_event(trace, |event| {
+        let state = &event.after;
+        let is_open = |key, name| {
+            state
+                .step(key, name)
+                .is_some_and(|step| !step.is_closed && step.until.is_none_or(|until| until > state.now))
+        };
+        if let Some(key) = event.run().filter(|_| !event.effects.is_refused) {
+            match (event.command(), event.line.split(' ').nth(2)) {
+                ("step", Some(name)) if !name.starts_with("code") && is_open(key, name) => {
+                    _ = awaited.insert((key, name))
+                }
+                ("complete", Some("snooze")) if is_from_current_attempt(event, key) => {
+                    suspended.extend(awaited.iter().any(|(run, _)| *run == key).then_some(key))
+                }
+                ("retry", _) => _ = suspended.remove(&key),
+                _ => {}
+            }
+        }
+        suspended.retain(|key| {
+            awaited.iter().all(|(run, name)| run != key || is_open(*run, name)) && !state.runs[key].has_ended()
+        });
+        for key in &suspended {
+            ensure!(state.runs[key].attempt.is_none(), "suspended run {} has a worker", run_word(*key));
+        }
+        awaited.retain(|(run, _)| event.started_runs().all(|(key, _)| key != *run));
+        Ok(())
+    })
+}
+
+/// A gather closes only when all its subtasks have ended.
+fn gather_closes_after_its_subtasks(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, name, step) in event.after.steps() {
+            let closes = step.is_closed && event.before.step(key, name).is_none_or(|old| !old.is_closed);
+            let have_ended = step.subtasks.iter().filter_map(|key| event.after.runs.get(key)).all(Run::has_ended);
+            ensure!(!closes || have_ended, "step {name} of run {} closes before its subtasks end", run_word(key));
         }
         Ok(())
     })

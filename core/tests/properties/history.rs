@@ -108,6 +108,19 @@ pub(crate) const VERBS: &[(&str, u64)] = &[
     ("wait", 9),
 ];
 
+/// Verbs for the steps of runs, each with its weight. A third of the histories have them.
+pub(crate) const STEP_VERBS: &[(&str, u64)] = &[
+    ("step-start", 4),
+    ("step-finish", 10),
+    ("step-fail", 5),
+    ("step-sleep", 5),
+    ("step-wait", 5),
+    ("step-gather", 16),
+    ("suspend", 10),
+    ("answer", 6),
+    ("retry-from", 6),
+];
+
 /// Steps that give a verb its object. They come before every second one, because chance seldom puts them in a row. `key=value` changes a
 /// policy.
 const PREPARATIONS: &[(&str, &[&str])] = &[
@@ -130,6 +143,11 @@ const PREPARATIONS: &[(&str, &[&str])] = &[
     ("lose", &["run", "dispatch", "update-policy"]),
     ("worker-is-lost", &["dispatch", "update-policy"]),
     ("snooze", &["run", "dispatch"]),
+    ("step-finish", &["run", "dispatch", "step-start"]),
+    ("step-gather", &["run", "dispatch"]),
+    ("suspend", &["run", "dispatch", "step-gather"]),
+    ("answer", &["dispatch", "step-wait", "suspend"]),
+    ("retry-from", &["dispatch", "step-finish", "step-fail", "fail"]),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -173,7 +191,8 @@ pub(crate) fn generate(seed: u64) -> History {
     let mut rng = Rng(seed);
     let mut verbs = Vec::new();
     let has_jobs = rng.one_in(4);
-    for (verb, weight) in VERBS.iter().filter(|(verb, _)| has_jobs || !verb.contains("call")) {
+    let step_verbs = if seed.is_multiple_of(3) { STEP_VERBS } else { &[] };
+    for (verb, weight) in VERBS.iter().chain(step_verbs).filter(|(verb, _)| has_jobs || !verb.contains("call")) {
         let is_needed = ["submit", "worker-comes", "dispatch", "start", "wait", "call"].contains(verb);
         let factor = rng.one_of([0, 1, 1, 1, 3]).max(is_needed.into());
         verbs.extend((0..weight * factor).map(|_| *verb));

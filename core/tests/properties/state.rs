@@ -30,6 +30,14 @@ impl State {
         runs.filter(|(_, run)| run.parent.is_none() && run.origin != Origin::Call).map(|(key, run)| (*key, run))
     }
 
+    pub(crate) fn steps(&self) -> impl Iterator<Item = (RunKey, &String, &RunStep)> {
+        self.runs.iter().flat_map(|(key, run)| run.steps.iter().map(|(name, step)| (*key, name, step)))
+    }
+
+    pub(crate) fn step(&self, run: RunKey, name: &str) -> Option<&RunStep> {
+        self.runs.get(&run)?.steps.get(name)
+    }
+
     pub(crate) fn calls(&self) -> impl Iterator<Item = (RunKey, &Run)> {
         self.runs.iter().filter(|(_, run)| run.origin == Origin::Call).map(|(key, run)| (*key, run))
     }
@@ -175,6 +183,21 @@ pub(crate) struct Run {
     pub(crate) has_children: bool,
     /// Workers that could take it now.
     pub(crate) workers: Vec<String>,
+    pub(crate) steps: BTreeMap<String, RunStep>,
+    /// Whether its newest attempt has met an open step.
+    pub(crate) must_suspend: bool,
+}
+
+#[derive(PartialEq, Debug)]
+pub(crate) struct RunStep {
+    pub(crate) is_closed: bool,
+    /// Its value, once it has finished. That of a gather includes the results of its subtasks.
+    pub(crate) value: Option<String>,
+    /// Position in the run.
+    pub(crate) number: u64,
+    /// End of a sleep, or timeout of a wait.
+    pub(crate) until: Option<i64>,
+    pub(crate) subtasks: Vec<RunKey>,
 }
 
 impl Run {

@@ -236,6 +236,18 @@ impl World {
                 self.report(step);
                 None
             }
+            "suspend" => {
+                if let Some((key, _)) = self.choose_run(step, |run| run.must_suspend && run.attempt.is_some()) {
+                    self.complete(verb, key, "snooze by=1");
+                }
+                None
+            }
+            _ if verb.starts_with("step-") => {
+                if let Some((task, line)) = self.plan_run_step(step) {
+                    self.send(verb, Some(task), line);
+                }
+                None
+            }
             "wait" => return self.wait(step),
             "leader-change" => {
                 self.now += step.duration_ms;
@@ -328,6 +340,10 @@ impl World {
                 let mut policies = self.resolve_needs(step);
                 let recurs = ["every", "cron", "rrule"].iter().any(|key| step.schedule.contains_key(key));
                 policies.retain(|name, value| !value.is_empty() && (recurs || *name != "needs"));
+                // The task in the slot before may start this one as a subtask.
+                let starter = step.slot.checked_sub(1).and_then(|slot| self.files.get(&slot));
+                policies
+                    .extend(starter.filter(|file| file.name != "-").map(|file| ("subtask_of", file.name.to_owned())));
                 return self.plan_submit(File {
                     id: 0,
                     namespace,
@@ -407,6 +423,11 @@ impl World {
             "cancel-backfills" => format!("cancel-all {id} backfills"),
             "cancel" => format!("cancel {}", run(|run| !run.has_ended())?),
             "retry" => format!("retry {}", run(|run| matches!(run.phase, Phase::Failed | Phase::Delayed(_)))?),
+            "retry-from" => {
+                let (key, run) = self.choose_run(step, |run| !run.steps.is_empty() && run.attempt.is_none())?;
+                format!("retry {} {}", run_word(key), run.steps.keys().nth(step.choice % run.steps.len())?)
+            }
+            "answer" => format!("answer {} wait{} {}", run(|run| !run.has_ended())?, step.choice % 2, step.choice),
             "resolve" => {
                 let run = run(|run| run.phase == Phase::Lost).or_else(|| run(|run| run.attempt.is_some()))?;
                 format!("resolve {run} {}", ["finished", "failed", "retry"][step.choice % 3])
@@ -484,6 +505,27 @@ impl World {
         let id = self.files.get(&step.slot)?.id;
         let runs: Vec<_> = self.state.runs.iter().filter(|(key, run)| key.0 == id && fits(run)).collect();
         runs.get(step.choice % runs.len().max(1)).map(|(key, run)| (**key, *run))
+    }
+
+    /// Returns the task and the line with which an attempt writes a step. The flag selects the first attempt, which may be over.
+    fn plan_run_step(&self, step: &Step) -> Option<(u64, String)> {
+        let (key, _) = self
+            .choose_run(step, |run| run.attempt.is_some())
+            .or_else(|| self.choose_run(step, |run| run.attempts > 0))?;
+        let mut attempts = self.events.iter().filter_map(|event| event.after.runs.get(&key)?.attempt.as_ref());
+        let (token, _) = if step.flag { attempts.next() } else { attempts.next_back() }?;
+        let (name, action) = match step.verb {
+            "step-start" => ("code", "start".to_owned()),
+            "step-finish" => ("code", format!("value={}", step.choice)),
+            "step-fail" => ("code", "error=e".to_owned()),
+            "step-sleep" => ("sleep", format!("sleep={}", step.duration_ms)),
+            "step-wait" => ("wait", format!("wait={}", step.duration_ms)),
+            _ => {
+                let name = self.files.get(&(step.slot + 1)).filter(|_| !self.has_jobs)?.name;
+                ("gather", format!("tasks={}", vec![name; 1 + step.choice % 2].join(",")))
+            }
+        };
+        Some((key.0, format!("step {} {name}{} {action} token={token}", run_word(key), step.choice % 2)))
     }
 
     /// Reports the end of an attempt, possibly of one that the cluster has given up.
@@ -613,7 +655,8 @@ impl World {
         self.dispatch("");
         for (key, run) in &self.state.clone().runs {
             if run.phase == Phase::Executing {
-                self.complete("", *key, if run.is_stopping { "cancelled" } else { "ok" });
+                let verdict = if run.must_suspend { "snooze by=1" } else { "ok" };
+                self.complete("", *key, if run.is_stopping { "cancelled" } else { verdict });
             }
         }
     }
@@ -675,6 +718,8 @@ impl World {
                 continue;
             }
             let delays = self.state.runs.values().filter_map(|run| match run.phase {
+                // A gather has no deadline.
+                Phase::Delayed(until) if until > self.now + 100 * self.unit_ms && run.must_suspend => None,
                 Phase::Delayed(until) | Phase::Needing(until) | Phase::Absent(until) => Some(until),
                 Phase::Blocked => run.rate_timer,
                 _ => None,

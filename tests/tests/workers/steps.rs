@@ -2,17 +2,20 @@
 
 use crate::lifecycle::start_worker;
 use anyhow::{Result, ensure};
+use rustix::process::Signal;
 use sched_tests::load::hostile::token;
-use sched_tests::{Cluster, Plan, Worker, cli, eventually, scenario};
+use sched_tests::{Cluster, Plan, Worker, cli, eventually, procfs, scenario};
 use std::fs;
 use std::time::Duration;
 
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(180);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Flags for a script that is killed at each gate of [`ORDER`]. Each kill uses a try.
+const RETRY_FLAGS: &[&str] = &["--tries", "6", "--retry-delay", "50ms"];
 
-/// Each `gate` holds the script between two steps, until the test opens it.
+/// Each `gate` records the script's pid, and holds the script after a step until the test opens it.
 const ORDER: &str = r#"set -e
-gate() { touch at-$1; until [ -e open-$1 ]; do sleep 0.05; done; }
+gate() { echo $$ >at-$1; until [ -e open-$1 ]; do sleep 0.05; done; }
 receipt=$(schedcli step run charge --keep-result -- sh -c 'echo "${SCHED_STEP_KEY#$SCHED_RUN}" >>effects; echo "r \"7\""')
 gate 1
 answer=$(schedcli step wait approval --text --timeout 1h --prompt 'Ship it?')
@@ -22,6 +25,8 @@ gate 3
 labels=$(printf 'N=1\n{"N": "2"}\n' | schedcli step gather labels label)
 gate 4
 schedcli step run ship -- echo $receipt $answer $labels >>effects
+gate 5
+printf %s "$receipt $answer" >"$SCHED_RESULT"
 "#;
 
 /// Creates the task `label`, which the task `order` may start. It fails for `N=0`.
@@ -31,8 +36,20 @@ async fn create_subtask(cluster: &Cluster) -> Result<()> {
     cluster.enqueue_script(&flags, "[ $SCHED_PARAM_N != 0 ] && echo L$SCHED_PARAM_N >$SCHED_RESULT").await.map(drop)
 }
 
-async fn wait_for_file(cluster: &Cluster, name: &str) -> Result<()> {
-    eventually(name, EVENT_TIMEOUT, async || Ok(cluster.file(name).metadata().map(drop)?)).await
+/// Returns the pid of the last process that has reached a gate.
+fn read_pid_at_gate(cluster: &Cluster, gate: u32) -> Result<u32> {
+    Ok(fs::read_to_string(cluster.file(&format!("at-{gate}")))?.trim().parse()?)
+}
+
+/// Kills the script at a closed gate, and waits until a new process has reached the same gate.
+async fn replace_script_process(cluster: &Cluster, gate: u32) -> Result<()> {
+    let killed = read_pid_at_gate(cluster, gate)?;
+    procfs::send_signal(killed, Signal::KILL)?;
+    eventually(&format!("a new process reaches gate {gate}"), EVENT_TIMEOUT, async || {
+        ensure!(read_pid_at_gate(cluster, gate)? != killed);
+        Ok(())
+    })
+    .await
 }
 
 async fn wait_until_suspended(cluster: &Cluster, run: &str) -> Result<()> {
@@ -48,12 +65,17 @@ async fn expect_effects(cluster: &Cluster, run: &str, state: &str, expected: &st
 }
 
 /// Runs [`ORDER`], and calls `disturb` after each step.
-async fn run_order(cluster: &mut Cluster, mut disturb: impl AsyncFnMut(&mut Cluster, u32) -> Result<()>) -> Result<()> {
+async fn run_order(
+    cluster: &mut Cluster,
+    flags: &[&str],
+    mut disturb: impl AsyncFnMut(&mut Cluster, u32) -> Result<()>,
+) -> Result<()> {
     create_subtask(cluster).await?;
     fs::write(cluster.file("script"), ORDER)?;
-    let run = cluster.enqueue_script(&["--name", "order"], r#"eval "$(cat script)""#).await?;
-    for gate in 1..=4 {
-        wait_for_file(cluster, &format!("at-{gate}")).await?;
+    let run = cluster.enqueue_script(&[flags, &["--name", "order"]].concat(), r#"eval "$(cat script)""#).await?;
+    for gate in 1..=5 {
+        eventually(&format!("the script reaches gate {gate}"), EVENT_TIMEOUT, async || read_pid_at_gate(cluster, gate))
+            .await?;
         disturb(cluster, gate).await?;
         fs::write(cluster.file(&format!("open-{gate}")), "")?;
         if gate == 1 {
@@ -61,14 +83,25 @@ async fn run_order(cluster: &mut Cluster, mut disturb: impl AsyncFnMut(&mut Clus
             cluster.cli_ok(&["answer", &run, "approval", "\"yes\""]).await?;
         }
     }
-    expect_effects(cluster, &run, "FINISHED", "/charge\nr \"7\" yes L1 L2\n").await
+    expect_effects(cluster, &run, "FINISHED", "/charge\nr \"7\" yes L1 L2\n").await?;
+    let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
+    ensure!(shown["result"] == "r \"7\" yes", "{shown}");
+    Ok(())
 }
 
 #[test]
 fn script_runs_each_step_once() {
-    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| run_order(cluster, async |_, _| Ok(())).await);
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| run_order(cluster, &[], async |_, _| Ok(())).await);
 }
 
+#[test]
+fn script_has_the_same_effects_with_a_new_process_after_each_step() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        run_order(cluster, RETRY_FLAGS, async |cluster, gate| replace_script_process(cluster, gate).await).await
+    });
+}
+
+/// The script's own process survives here, and must reach each new worker with its old ticket.
 #[test]
 fn script_has_the_same_effects_with_a_new_worker_process_after_each_step() {
     scenario(Plan::nodes(1).with_option("--slots", "0"), SCENARIO_TIMEOUT, async |cluster| {
@@ -77,7 +110,7 @@ fn script_has_the_same_effects_with_a_new_worker_process_after_each_step() {
         worker.data = cluster.file(&"w".repeat(120));
         worker.token = Some(token(cluster, "worker", |_| {}).await?);
         worker.start(cluster)?;
-        run_order(cluster, async |cluster, gate| {
+        run_order(cluster, &[], async |cluster, gate| {
             worker.kill9(cluster).await?;
             fs::write(cluster.file(&format!("open-{gate}")), "")?;
             worker.start(cluster)
@@ -90,7 +123,7 @@ fn script_has_the_same_effects_with_a_new_worker_process_after_each_step() {
 fn script_has_the_same_effects_with_a_new_leader_after_each_step() {
     scenario(Plan::nodes(3).with_option("--slots", "0"), SCENARIO_TIMEOUT, async |cluster| {
         let _worker = start_worker(cluster, "w", &[]).await?;
-        run_order(cluster, async |cluster, gate| {
+        run_order(cluster, &[], async |cluster, gate| {
             let leader = cluster.leader().await?;
             cluster.kill9(leader).await?;
             fs::write(cluster.file(&format!("open-{gate}")), "")?;
@@ -103,12 +136,15 @@ fn script_has_the_same_effects_with_a_new_leader_after_each_step() {
 #[test]
 fn script_has_the_same_effects_with_a_new_text_after_each_step() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        run_order(cluster, async |cluster, gate| {
+        run_order(cluster, RETRY_FLAGS, async |cluster, gate| {
+            // The new text adds a step, and its `charge` would return another receipt.
             let text = format!("schedcli step run new-{gate} -- touch new-{gate}\n{}", ORDER.replace('7', "8"));
-            Ok(fs::write(cluster.file("script"), text)?)
+            fs::write(cluster.file("script"), text)?;
+            replace_script_process(cluster, gate).await?;
+            ensure!(cluster.file(&format!("new-{gate}")).exists(), "the old text has reached gate {gate}");
+            Ok(())
         })
-        .await?;
-        wait_for_file(cluster, "new-1").await
+        .await
     });
 }
 
@@ -138,6 +174,17 @@ fn open_wait_suspends_every_kind_of_command_even_without_set_e() {
         let swallowed = cluster.enqueue_script(&[], &format!("{script}; true")).await?;
         cluster.wait_for_state(&swallowed, "FAILED", EVENT_TIMEOUT).await?;
         ensure!(!cluster.file("shipped").exists());
+        Ok(())
+    });
+}
+
+#[test]
+fn repeated_name_changes_no_step() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let run = cluster.enqueue_script(&[], "schedcli step run a -- false; schedcli step run a -- true").await?;
+        cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await?;
+        let explained = cluster.cli_ok(&["explain", &run]).await?;
+        ensure!(explained.contains("Step \"a\" has failed (exit code 1)"), "{explained}");
         Ok(())
     });
 }

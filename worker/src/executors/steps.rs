@@ -120,23 +120,26 @@ impl StepServer {
         let (_, token) = attempt_from_wire(Some(&attempt))?;
         let mut request = v1::WriteStepRequest::decode_length_delimited(request)?;
         (request.run, request.token_index, request.token_position) = (attempt.run, token.index, token.position);
-        let Some(reply) = self.dialer.write_step(request).await? else { return Ok(Vec::new()) };
+        // A link records which process has used a name first. Only stored steps get one, so the cluster limits their number.
         let folder = self.attempts.results.path(token);
+        let link = folder.join(HEXLOWER.encode(&Sha256::digest(&request.name)));
+        let caller = PathBuf::from(HEXLOWER.encode(caller));
+        check_name_is_free(&link, &caller).await?;
+        let Some(reply) = self.dialer.write_step(request).await? else { return Ok(Vec::new()) };
         if reply.must_suspend {
             tokio::fs::write(folder.join(SUSPENDED_FILE), "").await?;
         }
-        // A link records atomically which process has used a name first. Only stored steps get one, so the cluster limits their number.
-        if let Some(step) = &reply.step {
-            let link = folder.join(HEXLOWER.encode(&Sha256::digest(&step.name)));
-            let caller = PathBuf::from(HEXLOWER.encode(caller));
+        if reply.step.is_some() {
             match tokio::fs::symlink(&caller, &link).await {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => check_name_is_free(&link, &caller).await?,
                 created => created?,
-            }
-            if tokio::fs::read_link(link).await? != caller {
-                return Err("the name is used twice; in a loop, write for example \"page/$n\"".into());
             }
         }
         Ok([vec![b'+'], reply.encode_length_delimited_to_vec()].concat())
     }
+}
+
+async fn check_name_is_free(link: &Path, caller: &Path) -> Result<(), &'static str> {
+    let is_taken = tokio::fs::read_link(link).await.is_ok_and(|first| first != caller);
+    if is_taken { Err("the name is used twice; in a loop, write for example \"page/$n\"") } else { Ok(()) }
 }
