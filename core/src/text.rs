@@ -169,6 +169,8 @@ pub fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
             let end = after.iter().position(|byte| *byte == 0x07 || *byte == 0x1b)?;
             end - usize::from(after[end] == 0x1b)
         }
+        // The choice of a character set, such as `ESC ( B`, has one more byte.
+        b'('..=b'+' => usize::from(after.get(1).is_some_and(u8::is_ascii_graphic)),
         _ => 0,
     };
     (end < SEQUENCE_BYTES_MAX || after.starts_with(b"]")).then(|| (&after[..=end], end + 2))
@@ -213,6 +215,11 @@ mod tests {
         ] {
             assert_eq!(mask_passwords(text), shown);
         }
+    }
+
+    #[test]
+    fn character_set_sequences_are_stripped() {
+        assert_eq!(strip_escape_sequences("a\x1b(B\x1b[mb"), "ab");
     }
 
     #[test]

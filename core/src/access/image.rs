@@ -17,6 +17,7 @@ pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
 /// Expands a short image name as container engines do. For example, `alpine` becomes `docker.io/library/alpine`.
 fn qualify_image_name(image: &str) -> String {
     match image.split_once('/') {
+        Some(("docker.io", name)) if !name.is_empty() && !name.contains('/') => format!("docker.io/library/{name}"),
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => image.to_owned(),
         Some(_) => format!("docker.io/{image}"),
         None => format!("docker.io/library/{image}"),
@@ -48,6 +49,8 @@ mod tests {
             ("localhost:5000/a", "localhost:5000/a:1", true),
             ("localhost:5000/a", "localhost:5001/a:1", false),
             ("alpine", "docker.io/library/alpine:3", true),
+            ("alpine", "docker.io/alpine:3", true),
+            ("docker.io/", "acme/backup", true),
             ("docker.io/library/", "alpine", true),
             ("acme/", "docker.io/acme/backup", true),
             ("acme/", "evil.example/acme/backup", false),

@@ -74,7 +74,12 @@ fn first_run_at(
     let first = match late_ms {
         ..=0 => at,
         _ if late_ok => now,
-        _ if covered && policy.missed != MissedRunPolicy::Skip => at,
+        _ if policy.missed == MissedRunPolicy::Skip => {
+            return Err(invalid(format!(
+                "{at} is in the past, and the missed-run policy is skip; give a later time, or allow a late start (--late-ok)"
+            )));
+        }
+        _ if covered => at,
         _ => {
             return Err(invalid(format!(
                 "{at} is {} in the past, more than the grace period of {}; \

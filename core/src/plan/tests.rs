@@ -157,7 +157,7 @@ fn occurrences_stay_between_not_before_and_until() {
     assert_eq!(recurrence.first_from(t(0)), NextOccurrence::At(t(100)));
     assert_eq!(recurrence.next_after(t(110)), NextOccurrence::At(t(120)));
     assert_eq!(recurrence.next_after(t(120)), NextOccurrence::Exhausted);
-    assert_eq!(recurrence.count_in(t(0), t(1000), 99), 3);
+    assert_eq!(Occurrences::new(&recurrence, &Default::default()).count_in(t(0), t(1000), 99).0, 3);
     assert_eq!(recurrence.latest_in(t(0), t(1000)), Some(t(120)));
 }
 
@@ -326,4 +326,11 @@ fn due_cursor_is_kept_only_with_the_same_end_in_the_past() {
         let found = keeps_due_cursor(&status, (&spec(old), &spec(new)), &occurrences, t(200));
         assert_eq!(found, is_kept, "{old:?} to {new:?}");
     }
+}
+
+#[test]
+fn first_run_in_the_past_names_the_policy_skip_as_the_obstacle() {
+    let first = first_run_at(t(40), &Calendars::default(), &missed_policy(Skip), false, t(100));
+    let message = first.expect_err("too late").to_string();
+    assert!(message.contains("policy is skip") && !message.contains("grace"), "{message}");
 }

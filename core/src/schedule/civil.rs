@@ -78,17 +78,6 @@ pub(super) fn date_from_day(day: i64) -> (i64, u8, u8) {
     (year, month as u8, (day_of_year - i64::from(starts[month - 1]) + 1) as u8)
 }
 
-/// Converts a date to days since 1970-01-01. Returns `None` if the date does not exist or is outside the years 1 to 9999.
-pub(super) fn day_from_date(year: i64, month: u8, day: u8) -> Option<i64> {
-    if !(1..=9999).contains(&year) || !(1..=12).contains(&month) || day == 0 {
-        return None;
-    }
-    let starts = month_starts(is_leap(year));
-    let first = starts[usize::from(month) - 1];
-    let length = starts[usize::from(month)] - first;
-    (u16::from(day) <= length).then(|| year_start(year) + i64::from(first) + i64::from(day) - 1)
-}
-
 /// Returns the day of Western Easter Sunday.
 pub(super) fn easter(year: i64) -> i64 {
     // This is the well-known "anonymous Gregorian algorithm" for the date of Easter.
@@ -128,7 +117,6 @@ mod tests {
             assert_eq!(u32::from(weekday_from_day(day)), date.weekday().num_days_from_monday(), "{date}");
             let (_, month, dom) = date_from_day(day);
             assert_eq!((u32::from(month), u32::from(dom)), (date.month(), date.day()), "{date}");
-            assert_eq!(day_from_date(year, month, dom), Some(day));
             assert_eq!(month_from_day(day), year * 12 + i64::from(month) - 1);
             assert!(month_start(month_from_day(day)) <= day && day < month_start(month_from_day(day) + 1));
         }
@@ -151,14 +139,7 @@ mod tests {
             (2038, 4, 25),
             (2285, 3, 22),
         ] {
-            assert_eq!(Some(easter(year)), day_from_date(year, month, day), "{year}");
-        }
-    }
-
-    #[test]
-    fn nonexistent_dates_are_rejected() {
-        for (year, month, day) in [(2026, 2, 29), (2026, 4, 31), (2026, 13, 1), (2026, 0, 1), (2026, 1, 0), (0, 1, 1)] {
-            assert_eq!(day_from_date(year, month, day), None, "{year}-{month}-{day}");
+            assert_eq!(date_from_day(easter(year)), (year, month, day), "{year}");
         }
     }
 }

@@ -6,6 +6,7 @@
 use super::civil::{self, DAY_S};
 use super::error::{ScheduleError, check_size};
 use super::times::TimesOfDay;
+use jiff::civil::DateTime;
 use rrule::{Frequency, NWeekday};
 
 /// Maximum length of a rule, in bytes. This is enough to list all possible values in most parts of the rule.
@@ -289,23 +290,23 @@ fn parse_until(value: &str) -> Result<Until, ScheduleError> {
         Some(text) => (text, true),
         None => (value, false),
     };
-    if !text.bytes().all(|b| b.is_ascii_digit() || b == b'T') {
-        return Err(bad());
-    }
-    let number = |from: usize, to: usize| text.get(from..to).and_then(|digits| digits.parse::<u8>().ok());
-    let date = || {
-        let year = text.get(..4)?.parse::<i64>().ok()?;
-        civil::day_from_date(year, number(4, 6)?, number(6, 8)?)
-    };
-    let time = || match text.len() {
-        8 if !utc => Some(0),
-        15 if text.as_bytes()[8] == b'T' => {
-            let (hour, minute, second) = (number(9, 11)?, number(11, 13)?, number(13, 15)?);
-            (hour < 24 && minute < 60 && second < 60)
-                .then(|| i64::from(hour) * 3600 + i64::from(minute) * 60 + i64::from(second))
-        }
-        _ => None,
-    };
-    let local = date().zip(time()).map(|(day, second)| day * DAY_S + second).ok_or_else(bad)?;
+    // jiff also accepts other forms of ISO 8601, leap seconds, and the year 0.
+    let shape = text.replace(|c: char| c.is_ascii_digit(), "0");
+    let is_plain = (shape == "00000000" && !utc) || (shape == "00000000T000000" && !text.ends_with("60"));
+    let time = text.parse::<DateTime>().ok().filter(|time| is_plain && time.year() > 0).ok_or_else(bad)?;
+    let local = time.duration_since(DateTime::constant(1970, 1, 1, 0, 0, 0, 0)).as_secs();
     Ok(if utc { Until::Instant(local) } else { Until::Local(local) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nonexistent_dates_are_rejected() {
+        for text in ["20260229", "20260431", "20261301", "20260001", "20260100", "00000101", "20260101T000060"] {
+            assert!(parse_until(text).is_err(), "{text}");
+        }
+        assert_eq!(parse_until("19700102"), Ok(Until::Local(DAY_S)));
+    }
 }

@@ -292,13 +292,6 @@ impl Recurrence {
         matches!(self.kind, RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_))
     }
 
-    /// Counts the occurrences at or after `from` and before `to`, stopping at `most`.
-    pub fn count_in(&self, from: Timestamp, to: Timestamp, most: u64) -> u64 {
-        let occurrences =
-            std::iter::successors(self.next_after(from.plus_millis(-1)).at(), |at| self.next_after(*at).at());
-        (0..most).zip(occurrences).take_while(|(_, at)| *at < to).count() as u64
-    }
-
     /// Returns the last occurrence at or after `from` and before `to`. The search uses bisection, and calls `next_after` about forty times.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
         find_last_occurrence(|after| self.next_after(after), from, to)

@@ -3,7 +3,7 @@
 use crate::support::{compile, compile_valid, cron_in, format_occurrences_after, rrule, rrule_in, t};
 use sched_core::Timestamp;
 use sched_core::schedule::NextOccurrence::{At, Exhausted};
-use sched_core::schedule::{DstPolicy, Schedule};
+use sched_core::schedule::{DstPolicy, Occurrences, Schedule};
 
 const START: &str = "2026-01-01T00:00:00Z";
 
@@ -106,8 +106,8 @@ fn range_queries_return_count_and_latest_occurrence() {
         (&minutes, "2025-01-01T00:00:00Z", START, 0, None),
     ];
     for (recurrence, from, to, count, latest) in table {
-        assert_eq!(recurrence.count_in(t(from), t(to), 1000), count, "{from} {to}");
-        assert_eq!(recurrence.count_in(t(from), t(to), 2), count.min(2), "{from} {to}");
+        let count_up_to = |most| Occurrences::new(recurrence, &Default::default()).count_in(t(from), t(to), most).0;
+        assert_eq!([1000, 2].map(count_up_to), [count, count.min(2)], "{from} {to}");
         assert_eq!(recurrence.latest_in(t(from), t(to)), latest.map(t), "{from} {to}");
     }
 }
