@@ -71,14 +71,8 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
 /// Rejects a command as "not found" if the caller has no access to the command's task. `ApplyContext` cannot simply hide every inaccessible
 /// task, because ending a run must update its downstream tasks even if the caller has no access to them.
 fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
-    let (id, missing) = match (command, command.task()) {
-        (
-            Command::Retry { run, .. }
-            | Command::Answer { run, .. }
-            | Command::Cancel { run }
-            | Command::Resolve { run, .. },
-            _,
-        ) => (run.task, Rejection::not_found(format!("run {run}"))),
+    let (id, missing) = match (command.run(), command.task()) {
+        (Some(run), _) => (run.task, Rejection::not_found(format!("run {run}"))),
         (_, Some(task)) => (ctx.resolve_task_ref(task)?, Rejection::unknown_task(task)),
         (_, None) => return Ok(()),
     };
@@ -92,18 +86,15 @@ fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), Han
 /// missing or hidden from the caller, because the handler then rejects the command anyway.
 fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
-    let found = match command {
+    let found = match (command.run(), command) {
         // Check the queues of both the run and its task, because a run keeps its queue when the task moves to another queue.
-        Command::Retry { run, .. }
-        | Command::Answer { run, .. }
-        | Command::Cancel { run }
-        | Command::Resolve { run, .. } => {
-            ctx.run(*run).and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?))
+        (Some(run), _) => {
+            ctx.run(run).and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?))
         }
-        Command::DismissProblem(id) => {
+        (_, Command::DismissProblem(id)) => {
             Problem::read(&ctx.staged, id)?.and_then(|problem| problem.report.task).map_or(Ok(false), of_task)
         }
-        command => command.task().map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
+        _ => command.task().map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
     };
     match found {
         Err(HandlerError::Reject(_)) => Ok(false),

@@ -140,6 +140,11 @@ pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
     names.map(|name| Key::NeededBy(&status.namespace, name, id)).collect()
 }
 
+/// Returns a task's keys in the index that records which tasks use each calendar.
+fn calendar_use_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
+    calendars_in_use(status).iter().map(|name| Key::CalendarUse(&status.namespace, name, id)).collect()
+}
+
 /// Returns the index to which an ended run belongs: finished or failed.
 pub(crate) fn run_outcome(state: RunState) -> RunOutcome {
     if state == RunState::Finished { RunOutcome::Finished } else { RunOutcome::Failed }
@@ -185,7 +190,8 @@ impl ApplyContext<'_> {
             None => self.delete(&Key::Status(id)),
         }
         self.update_job_indexes(id, old, new);
-        self.update_calendar_uses(id, old, new);
+        let [used_before, used] = [old, new].map(|status| status.map(|status| calendar_use_keys(id, status)));
+        self.move_keys(&used_before.unwrap_or_default(), &used.unwrap_or_default());
         let [needed_before, needed] = [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
         self.move_keys(&needed_before.unwrap_or_default(), &needed.unwrap_or_default());
         let schedule = |status: &TaskStatus| (status.generation, status.next == NextRun::Never);
@@ -299,25 +305,6 @@ impl ApplyContext<'_> {
                 self.request_sweeping(id, Refresh::Calls(0));
             }
             Some(_) => {}
-        }
-    }
-
-    /// Updates the index that records which tasks use each calendar.
-    fn update_calendar_uses(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
-        let used = |status: Option<&'_ TaskStatus>| status.map(calendars_in_use).unwrap_or_default().to_vec();
-        let (before, after) = (used(old), used(new));
-        if before == after {
-            return;
-        }
-        if let Some(status) = old {
-            for name in &before {
-                self.delete(&Key::CalendarUse(&status.namespace, name, id));
-            }
-        }
-        if let Some(status) = new {
-            for name in &after {
-                self.put_key(&Key::CalendarUse(&status.namespace, name, id));
-            }
         }
     }
 

@@ -312,6 +312,26 @@ fn a_spool_with_large_operations_is_released_in_several_entries() {
 }
 
 #[test]
+fn dependent_can_be_updated_at_the_limit_of_dependents() {
+    let mut state = State::new();
+    let parent = state.submit(Schedule::Now, Policy::default(), NextRun::At(at_ms(1000)));
+    for _ in 0..DEPENDENTS_MAX {
+        state.add_dependent(parent, false);
+    }
+    let schedule = Schedule::After { parents: vec![TaskRef::Id(parent)], on: RequiredOutcome::default(), each: false };
+    let (reply, _) = state.apply_one(Command::Update {
+        task: TaskRef::Id(TaskId(parent.0 + 1)),
+        generation: 1,
+        spec: Box::new(TaskSpec::new(schedule, EncodedAction::default())),
+        policy: Box::default(),
+        next: Some(NextRun::Never),
+        due: None,
+    });
+    assert!(matches!(reply, Reply::Task { next: NextRun::Never, .. }), "{reply:?}");
+    state.check();
+}
+
+#[test]
 fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
     let mut state = State::new();
     let parent = state.submit(Schedule::Now, Policy::default(), NextRun::At(at_ms(1000)));

@@ -174,7 +174,7 @@ pub enum Command {
         /// One item per task.
         items: Vec<FireItem>,
     },
-    /// Handles runs whose timer has expired. Delayed runs become ready, and lost runs stop counting towards limits.
+    /// Handles runs whose timer has expired. Delayed runs proceed, and runs that have missed a deadline are stopped.
     Due {
         /// Runs whose wait is over.
         runs: Vec<RunId>,
@@ -184,7 +184,7 @@ pub enum Command {
         /// Assignments, in the order of the plan.
         items: Vec<AssignItem>,
     },
-    /// Gives a worker permission to start an at-most-once attempt.
+    /// Gives a worker permission to start an attempt that [needs a grant](crate::workers::lease::needs_grant).
     Grant {
         /// Run.
         run: RunId,
@@ -430,7 +430,7 @@ pub enum Command {
     Restored {
         /// Message for operators.
         message: String,
-        /// Number of task ids and token ids to skip, because the old cluster may have issued them after the backup was made.
+        /// Number of task ids, token ids and run numbers of jobs to skip, because the old cluster may have issued them since the backup.
         skipped_ids: u64,
     },
     /// Records that reading a calendar's source failed or found no changes. If the contents have changed, the leader proposes `SetCalendar`
@@ -632,6 +632,16 @@ impl Command {
             | Command::Problems { .. }
             | Command::Restored { .. }
             | Command::SourceRead { .. } => Call::Internal,
+        }
+    }
+
+    /// Returns the run that a client's command changes.
+    pub(crate) fn run(&self) -> Option<RunId> {
+        match self {
+            Self::Retry { run, .. } | Self::Answer { run, .. } | Self::Cancel { run } | Self::Resolve { run, .. } => {
+                Some(*run)
+            }
+            _ => None,
         }
     }
 

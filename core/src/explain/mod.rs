@@ -567,7 +567,11 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
     if last != Some(&AttemptEnd::Failure) {
         return;
     }
-    if let Some(code) = run.exit_code.filter(|code| !run.reason.to_string().contains(&code.to_string())) {
+    let reason = run.reason.to_string();
+    // The numbers in "try 1 of 3 failed: " are not exit codes.
+    let cause = reason.split_once(" failed: ").map_or(reason.as_str(), |(_, cause)| cause);
+    let is_new = |code: &i32| !cause.split([' ', ',', ':', ';', '(', ')']).any(|word| word.parse::<i32>() == Ok(*code));
+    if let Some(code) = run.exit_code.filter(is_new) {
         lines.push(format!("Its last attempt ended with code {code}."));
     }
     let output = String::from_utf8_lossy(&run.output_tail);

@@ -203,6 +203,11 @@ impl StepAction {
 }
 
 impl Step {
+    /// Returns a step that has yet to be tried.
+    pub(crate) fn new(name: &str, kind: StepKind) -> Self {
+        Self { name: name.to_owned(), kind, state: StepState::Retrying, ..Self::default() }
+    }
+
     /// Reads all steps of a run, in order.
     ///
     /// # Errors

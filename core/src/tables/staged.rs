@@ -70,8 +70,8 @@ pub struct StagedView<V: ?Sized> {
 }
 
 impl<V: View + ?Sized> StagedView<V> {
-    /// Starts a new log entry. This resets [`changes_hash`](Self::changes_hash) and [`change_count`](Self::change_count), so that they cover only the
-    /// new entry.
+    /// Starts a new log entry. This resets [`changes_hash`](Self::changes_hash) and [`change_count`](Self::change_count), so that they
+    /// cover only the new entry.
     pub(crate) fn begin_entry(&mut self) {
         self.written = 0;
         self.changes = 0;
@@ -116,7 +116,7 @@ impl<V: View + ?Sized> StagedView<V> {
 
     /// Removes every key with `from <= key < to`.
     ///
-    /// Call this at most once per command, because it is slow: after each range deletion, the next read makes RocksDB sort all range
+    /// Call this sparingly, because it is slow: after each range deletion, the next read makes RocksDB sort all range
     /// deletions in the table's write buffer.
     pub fn delete_range(&mut self, table: Table, from: Vec<u8>, to: Vec<u8>) {
         if from >= to {

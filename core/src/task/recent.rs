@@ -56,13 +56,6 @@ impl OutcomeHistory {
         let bits = (0..Self::OUTCOMES_MAX).map(move |n| self.0 >> (4 * n) & 0xf);
         bits.map_while(|bits| OccurrenceOutcome::ALL.into_iter().find(|mark| *mark as u64 == bits))
     }
-
-    /// Returns the number of failures since the newest success, as far as this history reaches. Cancelled, missed and skipped occurrences
-    /// are ignored.
-    pub fn failures_in_a_row(self) -> u32 {
-        let since_success = self.outcomes().take_while(|mark| *mark != OccurrenceOutcome::Finished);
-        since_success.filter(|mark| *mark == OccurrenceOutcome::Failed).count() as u32
-    }
 }
 
 /// Summary of a task's recent runs. Before the first run, each field takes only one byte when serialized.
@@ -168,19 +161,6 @@ mod tests {
         marks.reverse();
         marks.truncate(16);
         assert_eq!(strip.outcomes().collect::<Vec<_>>(), marks);
-    }
-
-    #[test]
-    fn failures_are_counted_since_the_newest_success() {
-        use OccurrenceOutcome::{Cancelled, Failed, Finished, Missed, Skipped};
-        for (marks, expected) in [
-            (&[][..], 0),
-            (&[Failed, Finished], 0),
-            (&[Failed, Finished, Failed, Cancelled, Failed, Missed, Skipped], 2),
-            (&[Failed; 20], 16),
-        ] {
-            assert_eq!(strip(marks).failures_in_a_row(), expected, "{marks:?}");
-        }
     }
 
     #[test]

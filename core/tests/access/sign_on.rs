@@ -4,8 +4,8 @@ use super::commands::{command, submit};
 use super::{CLUSTER_KEY, State};
 use sched_core::access::{Access, AllowList, Grant, Person, Principal, Provider, Role, SignOnRule};
 use sched_core::call::Call;
-use sched_core::command::AccessChange;
-use sched_core::{Command, Rejection, Reply, limits};
+use sched_core::command::{AccessChange, LeaderHint};
+use sched_core::{Command, CommandWithOrigin, Rejection, Reply, limits};
 
 /// A group, its role, and its only namespace.
 type Rule = (&'static str, Role, Option<&'static str>);
@@ -95,6 +95,16 @@ fn a_sign_on_needs_a_node_a_rule_and_the_current_provider() {
     }
     for stale in [sign_on(0, "ann", &["staff"]), set_provider(1, &[])] {
         assert!(matches!(state.apply_one(CLUSTER_KEY, stale), Err(Rejection::Changed { .. })));
+    }
+}
+
+#[test]
+fn a_sign_on_that_revokes_a_token_announces_it() {
+    let mut state = State::with_provider();
+    for held in 0..=limits::PERSON_TOKENS_MAX {
+        let item = CommandWithOrigin::from_leader(sign_on(1, "ann", &["staff"]));
+        let outcome = state.apply(vec![CommandWithOrigin { principal: CLUSTER_KEY, ..item }]).remove(0);
+        assert_eq!(outcome.effects.contains(&LeaderHint::AccessChanged), held == limits::PERSON_TOKENS_MAX);
     }
 }
 

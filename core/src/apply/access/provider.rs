@@ -6,7 +6,7 @@ use crate::access::{
     denied_error,
 };
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
-use crate::command::Reply;
+use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, Table, View, decode_trailing_number, keys};
@@ -100,6 +100,7 @@ fn make_room_for_token(ctx: &mut ApplyContext<'_>, person: &Person) -> Result<()
     for id in ids.into_iter().rev().skip(limits::PERSON_TOKENS_MAX - 1) {
         if let Some(token) = ctx.access_token(id)? {
             ctx.remove_token(id, &token);
+            ctx.emit_effect(LeaderHint::AccessChanged);
         }
     }
     Ok(())

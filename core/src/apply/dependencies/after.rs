@@ -18,7 +18,7 @@ use crate::tables::{Key, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 impl ApplyContext<'_> {
-    /// Resolves and validates a new task's upstream tasks, and adds their ids to `status`. The caller must store `status`.
+    /// Resolves and validates a task's upstream tasks, and replaces those in `status`. The caller must store `status`.
     pub(crate) fn find_upstreams(
         &self,
         status: &mut TaskStatus,
@@ -30,6 +30,7 @@ impl ApplyContext<'_> {
             _ => "schedule.after",
         };
         let invalid = |problem: String| Rejection::invalid(field, problem);
+        let previous = std::mem::take(&mut status.waits_for);
         let mut has_runs_to_follow = false;
         for upstream in upstreams {
             let found = self.resolve_task_ref(upstream).and_then(|id| Ok((id, self.status(id)?)));
@@ -58,7 +59,7 @@ impl ApplyContext<'_> {
             if let Some(problem) = upstream_fail_reason(id, &upstream_status, on) {
                 return Err(invalid(problem.to_string()).into());
             }
-            if upstream_status.dependents >= limits::DEPENDENTS_MAX {
+            if upstream_status.dependents >= limits::DEPENDENTS_MAX && !previous.contains(&id) {
                 return Err(invalid(NoRunReason::UpstreamFull(id).to_string()).into());
             }
             if !status.waits_for.contains(&id) {

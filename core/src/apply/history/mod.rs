@@ -26,7 +26,8 @@ pub(crate) fn delete(
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let run = ctx.find_run(RunId::new(id, *number))?;
         // Check that the run is still in a final state, because it may have been retried since the caller read it. Skip child runs, because
-        // they are deleted with their parent.
+        // they are deleted with their parent. A run stays until its subtasks are cancelled.
+        let run = run.filter(|run| run.abandoned_gather().is_none());
         if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
             ctx.delete_run(&mut status, &run)?;
             runs += 1;

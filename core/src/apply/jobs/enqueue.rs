@@ -142,7 +142,7 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the call that has the key of `call` and has not started, or any that `call` joins. Before that, ends the calls with
-    /// this key that must not run. A call with steps is never replaced, because its work would stay half done.
+    /// this key that must not run. A call that has begun its steps is never replaced, because its work would stay half done.
     fn find_call_to_merge_into(
         &mut self,
         task: TaskId,

@@ -17,8 +17,9 @@ impl ApplyContext<'_> {
     /// Sets the cause of a call that has failed or is LOST.
     pub(super) fn classify_failure(&self, run: &mut Run) -> Result<(), StorageFault> {
         let (Some(call), RunState::Failed | RunState::Lost { .. }) = (&mut run.call, run.state) else { return Ok(()) };
-        if run.subtask.is_some() && run.state == RunState::Failed {
-            // The parent reports this failure, and a retry of the parent repairs it.
+        if run.subtask.is_some() && run.state == RunState::Failed && run.steps.is_none() {
+            // The parent reports this failure, and a retry of the parent repairs it. A subtask with steps needs a cause all the same, which
+            // keeps it from deletion: a new run in its place would repeat those steps.
             call.cause = None;
             return Ok(());
         }

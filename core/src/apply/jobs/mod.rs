@@ -13,7 +13,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
-use crate::jobs::{CallStage, Release, ReleaseId, not_a_job};
+use crate::jobs::{CallPosition, CallStage, Release, ReleaseId, not_a_job};
 use crate::limits::{ITEMS_PER_COMMAND_MAX, RELEASES_MAX};
 use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{Key, Table, keys};
@@ -62,10 +62,8 @@ pub(crate) fn publish(
 pub(crate) fn delete_oldest_calls(ctx: &mut ApplyContext<'_>, task: TaskId, count: u32) -> Result<Reply, HandlerError> {
     let limit = ITEMS_PER_COMMAND_MAX.min(count as usize);
     let oldest = scan_calls(&ctx.staged, task, &CallStage::HISTORY, ALL_POSITIONS, Order::OldestFirst, limit)?;
-    for (_, number) in &oldest {
-        ctx.delete_call(RunId::new(task, *number))?;
-    }
-    Ok(Reply::Count { count: oldest.len() as u64, more: oldest.len() == limit })
+    let count = ctx.delete_calls(task, &oldest)?;
+    Ok(Reply::Count { count: count as u64, more: count == limit })
 }
 
 impl ApplyContext<'_> {
@@ -92,8 +90,16 @@ impl ApplyContext<'_> {
         self.update_run(old, &new)
     }
 
-    fn delete_call(&mut self, id: RunId) -> Result<(), StorageFault> {
-        self.set_run(id, Some(&self.listed_run(id)?), None)
+    /// Deletes calls, and returns their number. It stops before a call whose subtasks are still to be cancelled.
+    fn delete_calls(&mut self, task: TaskId, calls: &[CallPosition]) -> Result<usize, StorageFault> {
+        for (deleted, (_, number)) in calls.iter().enumerate() {
+            let call = self.listed_run(RunId::new(task, *number))?;
+            if call.abandoned_gather().is_some() {
+                return Ok(deleted);
+            }
+            self.set_run(call.id, Some(&call), None)?;
+        }
+        Ok(calls.len())
     }
 
     /// Deletes a batch of the ended calls that are older than the job's retention allows. Returns whether more such calls are left. The
@@ -107,10 +113,7 @@ impl ApplyContext<'_> {
             let range = (since, 0)..ALL_POSITIONS.end;
             let page = scan_calls(&self.staged, task, &[stage], range, Order::OldestFirst, ITEMS_PER_COMMAND_MAX + 1)?;
             let expired = page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
-            for (_, number) in &page[..expired] {
-                self.delete_call(RunId::new(task, *number))?;
-            }
-            *oldest = page.get(expired).map(|(ended, _)| *ended);
+            *oldest = page.get(self.delete_calls(task, &page[..expired])?).map(|(ended, _)| *ended);
             more |= oldest.is_some_and(|ended| ended <= until);
         }
         Ok(more)

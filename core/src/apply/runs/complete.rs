@@ -73,8 +73,8 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     run.ran_ms = u64::try_from(result.ended_at.millis_since(result.started_at)).ok();
     run.exit_code = result.exit_code;
     // After a suspension, the record still has the earlier output.
-    let tail = [&run.output_tail[..], &result.output_tail].concat();
-    run.output_tail = tail[tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX)..].to_vec();
+    run.output_tail.extend_from_slice(&result.output_tail);
+    run.output_tail.drain(..run.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX));
     // If a failed attempt reports no result, keep the earlier result for the next attempt.
     if result.verdict.is_success() || !result.result.is_empty() {
         run.result = result.result[..result.result.len().min(limits::RESULT_BYTES_MAX)].to_vec();

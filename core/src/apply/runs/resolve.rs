@@ -35,7 +35,11 @@ pub(crate) fn resolve_lost_run(
     ctx.append_ledger_line(id.task, &mut status, fact);
     match resolution {
         LostRunOutcome::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
-        LostRunOutcome::Finished => ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?,
+        LostRunOutcome::Finished => {
+            // An earlier attempt left this result for the next attempt. Downstream tasks must not get it.
+            new.result.clear();
+            ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?;
+        }
         LostRunOutcome::Retry => {
             reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
             ctx.require_free_key(&old)?;

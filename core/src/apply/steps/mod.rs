@@ -35,14 +35,18 @@ pub(crate) fn write(
         return Ok(Reply::Step { step: None, must_suspend: true });
     }
     let (stored, now, kind) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now(), action.kind());
-    let new_step = || Step { name: name.to_owned(), kind, state: Retrying, ..Step::default() };
-    let (mut run, mut step) = (old.clone(), stored.clone().unwrap_or_else(new_step));
+    let (mut run, mut step) = (old.clone(), stored.clone().unwrap_or_else(|| Step::new(name, kind)));
     let after = |ms: u64| now.plus_millis(ms.cast_signed());
     let ended = |step, ran_ms: u64| Step {
         started_at: now.plus_millis(ran_ms.cast_signed().saturating_neg()),
         ended_at: Some(now),
         ..step
     };
+    if step.state == Answered && matches!(action, StepAction::Wait { is_boolean: true, .. }) && !is_boolean(&step.value)
+    {
+        // The early answer is neither yes nor no, so the wait discards it and opens.
+        step = Step::new(name, kind);
+    }
     // A step that began in the future began before the clock was set back, and its deadline is wrong.
     let is_unopened = step.state == Retrying || step.until.is_some() && step.started_at > now;
     match action {
@@ -56,11 +60,8 @@ pub(crate) fn write(
         }
         StepAction::Fail { error, ran_ms, retry } => {
             let is_retried = retry.unwrap_or(old.has_try_left(&*ctx.shared_status(id.task)?));
-            step = Step {
-                state: if is_retried { Retrying } else { Failed },
-                error: error.clone(),
-                ..ended(step, *ran_ms)
-            };
+            let state = if is_retried { Retrying } else { Failed };
+            step = Step { state, error: error.clone(), ..ended(step, *ran_ms) };
         }
         _ if step.state == Answered => step = Step { state: Finished, ..ended(step, 0) },
         _ if is_unopened || kind == StepKind::Run => {
@@ -68,12 +69,9 @@ pub(crate) fn write(
             match action {
                 StepAction::Sleep(ms) => step.until = Some(after(*ms)),
                 StepAction::Wait { timeout_ms, prompt, is_boolean } => {
-                    step = Step {
-                        until: Some(after(*timeout_ms)),
-                        prompt: prompt.clone(),
-                        is_boolean: *is_boolean,
-                        ..step
-                    };
+                    step.until = Some(after(*timeout_ms));
+                    step.prompt.clone_from(prompt);
+                    step.is_boolean = *is_boolean;
                 }
                 StepAction::Gather(gather) => ctx.start_subtasks(&old, &mut step, gather)?,
                 _ => {}
@@ -105,6 +103,10 @@ pub(crate) fn write(
     Ok(Reply::Step { step: Some(Box::new(step)), must_suspend: run.awaited_step().is_some() })
 }
 
+fn is_boolean(value: &str) -> bool {
+    matches!(value, "true" | "false")
+}
+
 /// Handles `Answer`.
 pub(crate) fn answer(ctx: &mut ApplyContext<'_>, id: RunId, name: &str, value: &str) -> Result<Reply, HandlerError> {
     let (old, stored, now) = (ctx.run(id)?, ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
@@ -119,24 +121,15 @@ pub(crate) fn answer(ctx: &mut ApplyContext<'_>, id: RunId, name: &str, value: &
             Err(refuse(format!("answered by {}", step.by), "the first answer wins"))?
         }
         _ if old.state.is_terminal() => Err(wrong_run_state(&old, "it takes no more answers"))?,
-        Some(step) if step.is_boolean && !matches!(value, "true" | "false") => {
+        Some(step) if step.is_boolean && !is_boolean(value) => {
             Err(invalid_step(name, "takes only yes or no (true or false)"))?
         }
         _ if old.is_parent() => Err(wrong_run_state(&old, "it runs on each worker; answer its children"))?,
         Some(step) if step.state == Open && step.until > Some(now) => Step { state: Finished, ..step },
         Some(step) if step.state == Retrying => Step { state: Answered, ..step },
         Some(_) => Err(refuse("timed out".into(), "it takes no more answers"))?,
-        None => {
-            // The step gets its number when the run reaches it.
-            Step {
-                name: name.to_owned(),
-                number: u64::MAX,
-                kind: StepKind::Wait,
-                state: Answered,
-                started_at: now,
-                ..Step::default()
-            }
-        }
+        // The step gets its number when the run reaches it.
+        None => Step { number: u64::MAX, state: Answered, started_at: now, ..Step::new(name, StepKind::Wait) },
     };
     let (mut run, step) =
         (old.clone(), Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step });
@@ -145,13 +138,14 @@ pub(crate) fn answer(ctx: &mut ApplyContext<'_>, id: RunId, name: &str, value: &
     reply
 }
 
-/// Deletes the step `first` of a run, and all later steps.
+/// Deletes the step `first` of a run, and all later steps. An answer to a step that the run has yet to reach stays.
 pub(crate) fn forget_from(ctx: &mut ApplyContext<'_>, id: RunId, first: &str) -> Result<(), HandlerError> {
     let old = ctx.run(id)?;
     let (mut run, all) = (old.clone(), Step::read_all(&ctx.staged, &old)?);
     let start = all.iter().position(|step| step.name == first);
     let steps = run.steps.get_or_insert_default();
-    for step in &all[start.ok_or_else(|| Rejection::not_found(format!("step {first:?} of run {id}")))?..] {
+    let later = &all[start.ok_or_else(|| Rejection::not_found(format!("step {first:?} of run {id}")))?..];
+    for step in later.iter().filter(|step| step.state != Answered || step.name == first) {
         if steps.open.remove(&step.name) == Some(None) {
             Err(wrong_run_state(&old, &format!("the subtasks of step {:?} go on; cancel the run first", step.name)))?;
         }

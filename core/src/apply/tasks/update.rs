@@ -143,7 +143,6 @@ fn resolve_new_upstreams(
         Schedule::After { parents, on, each: _ } if reschedule => {
             let mut wanted = status.clone();
             wanted.kind = ScheduleKind::from_schedule(&spec.schedule);
-            wanted.waits_for.clear();
             ctx.find_upstreams(&mut wanted, parents, *on)?;
             reject_dependency_cycle(ctx, id, &wanted)?;
             Ok((wanted.waits_for, wanted.waits_on))
