@@ -21,7 +21,7 @@
 //! | `net/` | the peer protocol: who may send, log streams, votes, snapshots |
 //! | `transport/` | the network: TLS on sockets, or that of the simulation |
 //! | `membership/` | creating a cluster; adding, moving and removing members |
-//! | `enroll.rs` | getting the cluster key |
+//! | `membership/enroll.rs` | getting the cluster key |
 //! | `restore.rs` | a new cluster from restored tables |
 //! | `watch.rs`, `transfer.rs` | roles, fatal errors, snapshot and purge triggers; leadership transfer |
 //!
@@ -44,8 +44,7 @@
 //! - The last 256 removed members are refused. Members that were removed earlier count as new nodes, until the cluster has a new key.
 //! - An entry is limited in commands and bytes, not in apply time: each command must bound its own work.
 //! - Snapshots are sent whole. An interrupted transfer restarts from the beginning.
-//! - [`Replica::add_learner`] and [`Replica::change_voters`] do not wait until a learner has caught up. Check [`Member::lag_entries`]
-//!   before you make it a voter.
+//! - [`Replica::change_voters`] does not wait until a learner has caught up. Check [`Member::lag_entries`] before you make it a voter.
 //! - `members` and `roles` show this node's view, which is stale on a partitioned node.
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]

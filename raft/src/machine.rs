@@ -108,13 +108,9 @@ impl StateMachine {
     }
 
     fn publish_removed_members(&self) {
-        self.board.removed.send_if_modified(|known| {
-            let is_changed = *known != self.members.removed;
-            if is_changed {
-                known.clone_from(&self.members.removed);
-            }
-            is_changed
-        });
+        if *self.board.removed.borrow() != self.members.removed {
+            self.board.removed.send_replace(self.members.removed.clone());
+        }
     }
 
     async fn apply_batch(&mut self, batch: Batch) -> Result<(), io::Error> {

@@ -30,8 +30,7 @@ pub type FatalHook = Arc<dyn Fn(&FatalError) + Send + Sync>;
 /// Exit code after a replica failure: "internal software error" in `sysexits.h`.
 pub const FATAL_EXIT_CODE: i32 = 70;
 
-/// Default heartbeat interval. Most of an idle node's work comes from heartbeats and from the Raft timer that is derived from this
-/// interval.
+/// Default heartbeat interval. Most of an idle node's work comes from heartbeats.
 pub const HEARTBEAT_MS_DEFAULT: u64 = 200;
 /// Default bounds of the election timeout.
 ///

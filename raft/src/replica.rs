@@ -210,26 +210,6 @@ impl Replica {
         self.core.bootstrap.subscribe()
     }
 
-    /// Waits until the node belongs to a cluster.
-    ///
-    /// # Errors
-    /// Returns an error if the bootstrap failed, the replica stopped, or the timeout expired.
-    pub async fn wait_bootstrapped(&self, timeout: Duration) -> Result<(), RaftError> {
-        let mut bootstrap = self.core.bootstrap.subscribe();
-        let ended = bootstrap.wait_for(|bootstrap| !matches!(bootstrap, BootstrapState::Waiting { .. }));
-        tokio::select! {
-            ended = ended => match ended.as_deref() {
-                Ok(BootstrapState::Failed { reason }) => Err(RaftError::Bootstrap(reason.clone())),
-                Ok(_) => Ok(()),
-                Err(_) => Err(shutdown_error()),
-            },
-            () = self.core.stop.cancelled() => Err(shutdown_error()),
-            () = tokio::time::sleep(timeout) => {
-                Err(RaftError::Timeout { what: "cluster bootstrap", after_ms: timeout.as_millis() as u64 })
-            }
-        }
-    }
-
     /// Waits until this node learns that it was removed from the cluster. The removal is final, so the caller must then stop the node.
     pub async fn wait_removed(&self) {
         self.core.removed.cancelled().await;
@@ -284,7 +264,6 @@ impl Replica {
             applied_index: core.board.applied().index,
             snapshot_index: index(&raft.snapshot),
             purged_index: index(&raft.purged),
-            quorum_age_ms: raft.last_quorum_acked.as_ref().map(|at| at.elapsed().as_millis() as u64),
             lease_ms: core.timers.lease().as_millis() as u64,
             waiting_items: core.queue.queued_items() as u64,
             log_syncs: log.syncs,
@@ -307,16 +286,6 @@ impl Replica {
     /// Fails if no voter took over within `timeout`.
     pub async fn transfer_leadership(&self, timeout: Duration) -> Result<(), RaftError> {
         transfer::transfer_leadership(&self.core, timeout).await
-    }
-
-    /// Adds a node as a learner, or updates the address of a member.
-    ///
-    /// This method first contacts `peer_address`, and checks that the node there has the id `node`.
-    ///
-    /// # Errors
-    /// Fails if this replica is not the leader, the address belongs to another node, or the change was not committed.
-    pub async fn add_learner(&self, node: NodeId, peer_address: String) -> Result<(), RaftError> {
-        join::add_or_update_member(&self.core, node.0, &peer_address, self.core.member_key(node.0)).await
     }
 
     /// Replaces the set of voters. Each new voter must be a member already. Former voters stay as learners.
@@ -376,7 +345,7 @@ impl Replica {
         }
     }
 
-    /// Empties the write buffers and the cache of the log whenever a load has ended, until the replica stops. Otherwise a node would keep
+    /// Empties the write buffers and the caches whenever a load has ended, until the replica stops. Otherwise a node would keep
     /// the memory of its busiest hour. That writes files, so it waits while `has_room` returns false.
     pub fn release_memory_when_quiet(&self, has_room: impl Fn() -> bool + Send + 'static) {
         self.core.tasks.spawn(watching::release_memory_when_quiet(self.core.clone(), has_room));

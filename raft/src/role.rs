@@ -89,8 +89,6 @@ pub struct Metrics {
     pub snapshot_index: u64,
     /// Index of the last purged entry.
     pub purged_index: u64,
-    /// Milliseconds since a quorum last answered this leader; absent on followers.
-    pub quorum_age_ms: Option<u64>,
     /// Current duration of the leader's lease. It grows on a busy machine.
     pub lease_ms: u64,
     /// Number of times that the consensus thread was delayed by at least the minimum election timeout.

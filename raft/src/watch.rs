@@ -34,13 +34,7 @@ pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
         update_peers(&core, &metrics.membership_config);
         let role = compute_role(&core, &metrics);
         let won = role.leading && !core.roles.borrow().leading;
-        let changed = core.roles.send_if_modified(|current| {
-            let changed = *current != role;
-            if changed {
-                current.clone_from(&role);
-            }
-            changed
-        });
+        let changed = core.roles.send_if_modified(|current| std::mem::replace(current, role.clone()) != role);
         if won {
             core.board.counters.elections_won.add(1);
         }

@@ -112,13 +112,7 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
                 .to_owned(),
         ));
     }
-    match negotiate_agreement(core).await? {
-        AgreementOutcome::Members(agreement) => create_cluster(core, agreement).await,
-        AgreementOutcome::Exists(cluster) => {
-            tracing::warn!(node = core.node, cluster = %hex(&cluster), "the cluster exists already, joining it as a new node");
-            join_cluster(core, cluster).await
-        }
-    }
+    negotiate_agreement(core).await
 }
 
 /// Makes this node a member of an existing cluster, and returns the cluster's id.
@@ -130,16 +124,9 @@ async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], R
     Ok(cluster)
 }
 
-/// Result of querying the initial members.
-enum AgreementOutcome {
-    /// The initial members will form a new cluster that includes this node.
-    Members(BootstrapAgreement),
-    /// The other members have already formed a cluster without this node. The value is that cluster's id.
-    Exists([u8; 16]),
-}
-
-/// Asks all initial members for their node ids until all have answered, and stores the agreement.
-async fn negotiate_agreement(core: &RaftGroup) -> Result<AgreementOutcome, RaftError> {
+/// Asks all initial members for their node ids until all have answered, stores the agreement, and creates the cluster. If the others have
+/// formed a cluster without this node, joins it instead. Returns the cluster's id.
+async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
     let mut round = 0;
     loop {
@@ -151,14 +138,17 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<AgreementOutcome, RaftE
             match answer.and_then(|reply| check_not_bootstrapped(core, &list, reply)) {
                 Ok(reply) => replies.push((address, reply)),
                 Err(BootstrapError::Temporary(why)) => waiting.push(format!("{address}: {why}")),
-                Err(BootstrapError::Exists(cluster)) => return Ok(AgreementOutcome::Exists(cluster)),
+                Err(BootstrapError::Exists(cluster)) => {
+                    tracing::warn!(node = core.node, cluster = %hex(&cluster), "the cluster exists already, joining it as a new node");
+                    return join_cluster(core, cluster).await;
+                }
                 Err(BootstrapError::Permanent(why)) => return Err(RaftError::Bootstrap(format!("{address} {why}"))),
             }
         }
         if waiting.is_empty() {
             let agreement = build_agreement(core.node, &replies)?;
             save(core, agreement.clone())?;
-            return Ok(AgreementOutcome::Members(agreement));
+            return create_cluster(core, agreement).await;
         }
         log_waiting_for_members(core, round, waiting);
         round += 1;

@@ -193,7 +193,7 @@ async fn new_leader_changes_members_only_after_its_first_commit() {
     wait_for_task(new, submit_one(old).await.unwrap()).await;
     gate.send_replace(false);
     old.transfer_leadership(TEST_TIMEOUT).await.unwrap();
-    let is_confirmed = || new.core().is_leader() && new.metrics().quorum_age_ms.is_some();
+    let is_confirmed = || new.core().is_leader() && new.confirmed_at(new.metrics().term).is_some();
     wait_until("a quorum to answer the new leader", is_confirmed).await;
 
     let mut change = Box::pin(new.change_voters(vec![new.node()]));

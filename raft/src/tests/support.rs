@@ -1,6 +1,8 @@
 //! Test clusters.
 
-use crate::role::Role;
+use crate::error::RaftError;
+use crate::membership::join::add_or_update_member;
+use crate::role::{BootstrapState, Role};
 use crate::{Channel, CommandOrigin, FatalError, Identity, Network, Options, ProposeError, Replica, Tcp};
 use sched_core::access::Principal;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
@@ -21,6 +23,24 @@ use tokio::sync::watch;
 
 /// Timeout of all waits; only a failing test waits this long.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Replica {
+    /// Waits until the node belongs to a cluster, or its bootstrap has failed.
+    pub(super) async fn wait_bootstrapped(&self, timeout: Duration) -> Result<(), RaftError> {
+        let mut states = self.watch_bootstrap_state();
+        let ended = states.wait_for(|state| !matches!(state, BootstrapState::Waiting { .. }));
+        let state = tokio::time::timeout(timeout, ended).await.unwrap().unwrap().clone();
+        match state {
+            BootstrapState::Failed { reason } => Err(RaftError::Bootstrap(reason)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds a learner, as its request to join would.
+    pub(super) async fn add_learner(&self, node: NodeId, peer_address: String) -> Result<(), RaftError> {
+        add_or_update_member(self.core(), node.0, &peer_address, self.core().member_key(node.0)).await
+    }
+}
 
 pub(super) fn open_group(path: &Path) -> (DataDir, RaftGroupStorage) {
     let data = DataDir::open(path).unwrap();
