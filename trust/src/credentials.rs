@@ -165,7 +165,7 @@ impl Credentials {
         let mut token = match &self.source {
             Source::Token(token) => token.clone(),
             Source::File(path) => {
-                let text = files::read(path)?.ok_or_else(|| missing(path))?;
+                let text = files::read(path)?;
                 text.parse().map_err(|e: TokenError| TrustError::invalid_file(path, e.to_string()))?
             }
             Source::Key(path) => ClusterKey::read(path)?.ok_or_else(|| missing(path))?.admin_token(),

@@ -23,12 +23,12 @@ pub(crate) fn read_private(path: &Path) -> Result<Option<Zeroizing<String>>> {
     read_checked(path, |meta| check_access(path, meta))
 }
 
-/// Reads a file without checking its owner or permissions. Returns `None` if it does not exist.
+/// Reads a file without checking its owner or permissions.
 ///
 /// # Errors
-/// Fails if the file cannot be read.
-pub(crate) fn read(path: &Path) -> Result<Option<Zeroizing<String>>> {
-    read_checked(path, |_| Ok(()))
+/// Fails if the file does not exist or cannot be read.
+pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>> {
+    read_checked(path, |_| Ok(()))?.ok_or_else(|| TrustError::invalid_file(path, "does not exist"))
 }
 
 fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Result<Option<Zeroizing<String>>> {
@@ -204,7 +204,7 @@ mod tests {
             if let Err(error) = read {
                 assert!(error.to_string().ends_with("run `chmod 600` on it"), "{error}");
             }
-            assert!(super::read(&path).unwrap().is_some());
+            assert!(super::read(&path).is_ok());
         }
         if is_root {
             replace_private_file(&path, "x", Some(12)).unwrap();

@@ -3,21 +3,20 @@
 //! The node does not ask such clients for a client certificate, because a browser would ask its user to choose one.
 
 use crate::error::{Result, TrustError};
+use crate::fingerprint::sha256;
 use crate::node_key::{NodeKey, set_tls_usages};
 use crate::{ClusterKey, files, tls};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, date_time_ymd};
-use ring::digest::{Context, SHA256};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoClientAuth;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use zeroize::Zeroizing;
 
 const DAY_S: u64 = 24 * 60 * 60;
 /// Lifetime of a generated certificate. It is short, because browsers reject long-lived certificates.
@@ -55,7 +54,7 @@ pub struct WebCertificate {
 #[derive(Clone, Copy)]
 enum ActiveCertificate {
     Generated { at: u64 },
-    Files { hash: [u8; 32], expires_at: i64 },
+    Files { hash: [[u8; 32]; 2], expires_at: i64 },
 }
 
 impl WebCertificate {
@@ -103,8 +102,8 @@ impl WebCertificate {
     }
 
     fn load(&self, files: &WebCertificateFiles, served: &mut ActiveCertificate, now_unix_s: u64) -> Result<()> {
-        let (certificate, key) = (read_required_file(&files.certificate)?, read_required_file(&files.key)?);
-        let hash = hash_certificate_and_key(&certificate, &key);
+        let (certificate, key) = (files::read(&files.certificate)?, files::read(&files.key)?);
+        let hash = [sha256(certificate.as_bytes()), sha256(key.as_bytes())];
         let expires_at = match *served {
             ActiveCertificate::Files { hash: old, expires_at } if old == hash => expires_at,
             _ => {
@@ -159,21 +158,6 @@ impl WebCertificateFiles {
         })?;
         Ok((config, expires_at))
     }
-}
-
-fn read_required_file(path: &Path) -> Result<Zeroizing<String>> {
-    files::read(path)?.ok_or_else(|| TrustError::invalid_file(path, "does not exist"))
-}
-
-fn hash_certificate_and_key(certificate: &str, key: &str) -> [u8; 32] {
-    let mut context = Context::new(&SHA256);
-    // Hash the length first, so that the boundary between certificate and key is unambiguous.
-    context.update(&(certificate.len() as u64).to_be_bytes());
-    context.update(certificate.as_bytes());
-    context.update(key.as_bytes());
-    let mut hash = [0; 32];
-    hash.copy_from_slice(context.finish().as_ref());
-    hash
 }
 
 fn generate_server_config(cluster: &ClusterKey, names: &[String], now_unix_s: u64) -> Result<Arc<ServerConfig>> {
