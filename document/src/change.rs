@@ -36,6 +36,10 @@ pub fn apply_changes(
     let mut merged = Document::from_spec(stored);
     remove_incompatible_fields(&mut merged, given);
     merged.remove_overridden_values(given);
+    // A document shows secret variables under `env`, too. A secret that `given` sets must stay.
+    for key in unset.iter().filter_map(|path| path.strip_prefix("action.env.")) {
+        merged.unset(&format!("action.secret_env.{key}"))?;
+    }
     merged.merge(given);
     for name in unset {
         merged.unset(name)?;
@@ -51,9 +55,9 @@ pub fn apply_changes(
 /// # Errors
 /// The error names the invalid field and says what would be accepted.
 pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Rejection> {
-    let given = document_from_json(&strip_removals(patch, "")?)?;
     let before = Document::from_spec(stored);
     let mut merged = before.clone();
+    let given = document_from_json(&strip_removals(patch, "", &mut merged)?)?;
     remove_incompatible_fields(&mut merged, &given);
     merged.remove_overridden_values(&given);
     let mut json = serde_json::to_value(&merged).map_err(|error| Rejection::invalid("task", error.to_string()))?;
@@ -72,7 +76,8 @@ fn document_from_json(json: &Value) -> Result<Document, Rejection> {
 }
 
 /// Returns a patch without its `null` entries, after checking that each of them names a known field.
-fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
+/// Fields that have another key in the JSON form are removed from `merged` here, because `merge_json` would miss them.
+fn strip_removals(patch: &Value, place: &str, merged: &mut Document) -> Result<Value, Rejection> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
     };
@@ -81,11 +86,16 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
         let place = if place.is_empty() { key.clone() } else { format!("{place}.{key}") };
         if value.is_null() {
             check_field_path(&place)?;
+            if place.starts_with("action.secret_") {
+                merged.unset(&place)?;
+            } else if place == "schedule.calendar" {
+                merged.unset(name::SCHEDULE_CALENDARS)?;
+            }
         } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {
             // The keys inside a JSON value are not fields of the task document, so they are not checked.
             given.insert(key.clone(), value.clone());
         } else {
-            given.insert(key.clone(), strip_removals(value, &place)?);
+            given.insert(key.clone(), strip_removals(value, &place, merged)?);
         }
     }
     Ok(Value::Object(given))

@@ -99,12 +99,15 @@ impl Document {
         }
     }
 
-    /// Merges `over` into this document. Mappings are merged key by key. Any other field in `over` replaces the existing value.
+    /// Merges `over` into this document. Mappings and headers are merged key by key. Any other field is replaced.
     pub(crate) fn merge(&mut self, over: &Document) {
         for (name, items) in &over.texts {
             let mut all = Vec::new();
-            if field(name).is_some_and(|field| field.form == ValueKind::Map) {
-                let key = |item: &String| item.split('=').next().unwrap_or_default().to_owned();
+            if *name == name::ACTION_HEADER || field(name).is_some_and(|field| field.form == ValueKind::Map) {
+                let key = |item: &String| match *name {
+                    name::ACTION_HEADER => item.split(':').next().unwrap_or_default().trim().to_ascii_lowercase(),
+                    _ => item.split('=').next().unwrap_or_default().to_owned(),
+                };
                 let is_kept = |item: &&String| !items.iter().any(|new| key(new) == key(item));
                 all.extend(self.list(name).iter().filter(is_kept).cloned());
             }

@@ -18,6 +18,8 @@ pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, S
     let trimmed = text.trim();
     let at = match trimmed.parse::<jiff::Timestamp>() {
         Ok(at) => at.as_millisecond(),
+        // `DateTime` would silently drop the zone of `2027-03-01T09:00[Asia/Tokyo]`.
+        Err(_) if trimmed.contains('[') => return Err(invalid_instant_message(text)),
         Err(_) => {
             let local: DateTime = trimmed.parse().map_err(|_| invalid_instant_message(text))?;
             let zone = zone.ok_or_else(|| missing_zone_message(trimmed))?;
@@ -68,7 +70,15 @@ mod tests {
 
     #[test]
     fn invalid_instant_is_refused_with_an_example() {
-        for text in ["", "tomorrow", "2027-02-30T00:00", "2027-03-01T25:00:00Z", "12:00", "1700000000"] {
+        for text in [
+            "",
+            "tomorrow",
+            "2027-02-30T00:00",
+            "2027-03-01T25:00:00Z",
+            "12:00",
+            "1700000000",
+            "2027-03-01T09:00[Asia/Tokyo]",
+        ] {
             let problem = parse_instant(text, None).expect_err(text);
             assert!(problem.contains("2027-03-01T09:00:00Z"), "{problem}");
         }

@@ -129,7 +129,10 @@ impl Document {
 
     /// Rejects input that would otherwise be silently ignored: an unknown keyword, a second schedule or action, or a field that does not
     /// apply to the chosen schedule or action.
-    fn check(&self) -> Result<(), Rejection> {
+    ///
+    /// # Errors
+    /// The error names the field.
+    pub fn check(&self) -> Result<(), Rejection> {
         for field in fields() {
             let checked = self.text(&field.name).map_or(Ok(()), |text| field.form.check(text));
             checked.map_err(|problem| Rejection::invalid(&field.name, problem))?;
@@ -149,8 +152,7 @@ impl Document {
             name::ACTION_COMMAND => self.has(name::ACTION_COMMAND) && !self.has(name::ACTION_IMAGE),
             name => self.has(name),
         };
-        // A document that names no action is treated as a mail task. So allow the mail fields in such a document, even if `action.mail.to`
-        // is missing.
+        // Allow the mail fields in a document that names no action, so that the error is about the missing `action.mail.to`.
         let is_mail =
             |with: &[&str]| with == [name::ACTION_MAIL_TO] && !ACTION_FIELDS.iter().any(|kind| self.has(kind));
         let stray = |field: &&Field| {

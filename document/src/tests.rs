@@ -518,6 +518,13 @@ fn secret_references_can_replace_plain_values() {
 }
 
 #[test]
+fn update_replaces_only_the_given_headers() {
+    let stored = parse_single_task("action: {http: 'http://x', header: ['A: a', 'B: b']}").spec;
+    let task = apply_changes(&stored, &document_with("action.header", &["b: c"]), &[], &context()).expect("a task");
+    assert_eq!(task.spec, parse_single_task("action: {http: 'http://x', header: ['A: a', 'b: c']}").spec);
+}
+
+#[test]
 fn a_container_can_get_a_command_and_a_command_can_become_a_container() {
     let change = |text: &str, name: &str, items: &[&str]| {
         let given = document_with(name, items);
@@ -593,6 +600,21 @@ fn without_base_folder_relative_dir_is_refused_and_no_file_is_read() {
 }
 
 #[test]
+fn merge_patch_removes_fields_that_are_exported_under_another_key() {
+    for (text, removed, patch) in [
+        ("action: {command: [ls], env: {B: b}%}", ", secret_env: {A: a}", r#"{"action":{"secret_env":null}}"#),
+        ("action: {command: [ls], secret_env: {B: b%}}", ", A: a", r#"{"action":{"secret_env":{"A":null}}}"#),
+        ("action: {command: [ls]%}", ", secret_input: a", r#"{"action":{"secret_input":null}}"#),
+        ("action: {http: 'http://x'%}", ", secret_header: {A: a}", r#"{"action":{"secret_header":null}}"#),
+        ("action: {sample: ok}\nschedule: {every: 5m%}", ", calendar: a", r#"{"schedule":{"calendar":null}}"#),
+    ] {
+        let [stored, expected] = [removed, ""].map(|part| parse_single_task(&text.replace('%', part)).spec);
+        let json: serde_json::Value = serde_json::from_str(patch).expect("JSON");
+        assert_eq!(apply_merge_patch(&stored, &json, &context()).expect(patch).spec, expected, "{patch}");
+    }
+}
+
+#[test]
 fn merge_patch_changes_only_the_named_fields() {
     let stored = "name: a
 labels: {team: ops, tier: gold}
@@ -644,4 +666,14 @@ fn merge_patch_keeps_binary_content() {
     let task = apply_merge_patch(&stored, &patch, &context()).expect("a task");
     let command = decode_command(&task.spec);
     assert_eq!((&command.stdin[..], command.env.len()), (&[0xff, 0, 7][..], 1));
+}
+
+#[test]
+fn unset_removes_a_secret_variable_by_its_exported_path() {
+    let stored = parse_single_task("action: {command: [psql], env: {A: {secret: a}, B: {secret: b}, C: c}}").spec;
+    for (path, expected) in [("action.env.A", (1, 1)), ("action.env.C", (0, 2))] {
+        let task = apply_changes(&stored, &Document::default(), &[path.to_owned()], &context()).expect("a task");
+        let command = decode_command(&task.spec);
+        assert_eq!((command.env.len(), command.secret_env.len()), expected, "{path}");
+    }
 }
