@@ -527,7 +527,7 @@ pub(crate) struct NextOccurrencesArgs {
 
 /// Returns the possible values of [`NextOccurrencesArgs::from`].
 fn source_system_parser() -> PossibleValuesParser {
-    PossibleValuesParser::new(sched_import::Dialect::ALL.map(|(_, word)| word))
+    PossibleValuesParser::new(sched_import::Dialect::NAMES.iter().copied())
 }
 
 #[derive(Subcommand, Debug)]

@@ -15,7 +15,8 @@ use crate::error::TranslationError;
 use crate::expression::{Context, Expression, Translation};
 
 /// A scheduler or library whose schedule expressions the importer can parse.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case", parse_err_ty = String, parse_err_fn = unknown_dialect_message)]
 pub enum Dialect {
     /// Vixie cron of Debian and Ubuntu.
     Debian,
@@ -54,26 +55,8 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// All dialects, with their names on the command line.
-    pub const ALL: [(Dialect, &str); 17] = [
-        (Dialect::Debian, "debian"),
-        (Dialect::Cronie, "cronie"),
-        (Dialect::Busybox, "busybox"),
-        (Dialect::Systemd, "systemd"),
-        (Dialect::Kubernetes, "kubernetes"),
-        (Dialect::Dkron, "dkron"),
-        (Dialect::Quartz, "quartz"),
-        (Dialect::Spring, "spring"),
-        (Dialect::Apscheduler, "apscheduler"),
-        (Dialect::Celery, "celery"),
-        (Dialect::Croniter, "croniter"),
-        (Dialect::Php, "php"),
-        (Dialect::Fugit, "fugit"),
-        (Dialect::CronParser, "cron-parser"),
-        (Dialect::NpmCron, "npm-cron"),
-        (Dialect::Croner, "croner"),
-        (Dialect::NodeCron, "node-cron"),
-    ];
+    /// The names of all dialects on the command line.
+    pub const NAMES: &[&str] = <Self as strum::VariantNames>::VARIANTS;
 
     /// Parses an expression by the rules of this dialect.
     pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
@@ -102,16 +85,8 @@ impl Dialect {
     }
 }
 
-impl std::str::FromStr for Dialect {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|(_, word)| *word == text);
-        found.map(|(dialect, _)| dialect).ok_or_else(|| {
-            let words = Self::ALL.map(|(_, word)| word).join(", ");
-            format!("{text:?} is not a known system; expected one of {words}")
-        })
-    }
+fn unknown_dialect_message(text: &str) -> String {
+    format!("{text:?} is not a known system; expected one of {}", Dialect::NAMES.join(", "))
 }
 
 /// Translates a schedule expression from another system, following that system's rules.

@@ -346,7 +346,7 @@ pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job>
         let Some(task) = &job.task else { continue };
         // Compute the preview again with the task's name. cronie's random `~` was translated to `H`, whose value depends on a hash of that
         // name.
-        if matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains('H'))
+        if matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains("H("))
             && let Ok(recurrence) = Recurrence::compile(&task.schedule, &job.name, context.zones)
             && let Ok(words) = explain(&task.schedule, &job.name, context.zones)
         {

@@ -225,6 +225,11 @@ fn translate_trigger(
     let interval = number("repeat-interval").and_then(|interval| u64::try_from(interval).ok());
     let every_ms = interval.unwrap_or_default().saturating_mul(unit_ms);
     match number("repeat-count") {
+        Some(0) if every_ms == 0 => {
+            draft.bounds.until = None;
+            let at = start.ok_or_else(|| TranslationError::Unsupported("runs once when Quartz starts".to_owned()))?;
+            return Ok(non_cron_translation(Schedule::At(at)));
+        }
         Some(again @ 0..) => {
             draft.bounds.count = Some(again.unsigned_abs() + 1);
             draft.report_difference("its repeat-count counts from the first import, whatever has run there");

@@ -85,7 +85,7 @@ fn convert_timer(
     let describe = |name, unit: &Unit| unit.last_value("Unit", "Description").map(|text| expand_specifiers(text, name));
     let description = describe(service.as_str(), &unit).unwrap_or_default();
     draft.description = describe(name, &timer).unwrap_or_else(|| description.clone());
-    let accuracy = timer.peek("Timer", "AccuracySec").and_then(parse_time_span);
+    let accuracy = timer.parse("Timer", "AccuracySec", parse_time_span);
     draft.origin = Some(Origin::Timer {
         path: draft.source.clone(),
         unit: name.to_owned(),
@@ -118,7 +118,6 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft
         false => draft.set_policy("missed", "skip"),
     }
     draft.jitter_ms = timer.parse("Timer", "RandomizedDelaySec", parse_time_span).unwrap_or(0);
-    timer.parse("Timer", "AccuracySec", parse_time_span);
     timer.flag("Timer", "RemainAfterElapse");
     for name in ["OnClockChange", "OnTimezoneChange", "WakeSystem", "FixedRandomDelay"] {
         timer.accept_off("Timer", name);

@@ -191,6 +191,15 @@ fn cron_jobs_that_behave_differently_are_reported() {
 }
 
 #[test]
+fn anacron_period_starts_at_local_time() {
+    let now = "2027-03-27T12:00:00Z".parse().expect("an instant");
+    let context = Context { zones: &zones::BundledZones, zone: "Asia/Singapore", now };
+    let file = File { path: "etc/anacrontab".to_owned(), text: "3 0 a b\n".to_owned(), ..File::default() };
+    let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context).expect("readable").remove(0);
+    assert!(job.here[0].to_string().ends_with("T23:30:00.000Z"), "{job:?}");
+}
+
+#[test]
 fn anacrontab_becomes_tasks_that_catch_up() {
     let jobs = import(&[("etc/anacrontab", "A=1\n1 5 day a\n@monthly 45 month \\\n b\n3\t0 some c\n")]);
     let describe = |job: &Job| format!("{} {} {}", job.name, job.here[0], job.action_words);
@@ -214,6 +223,15 @@ const QUARTZ: &str = r#"<job-scheduling-data><K1/><schedule><K2/>
 const CRON_JOB: &str = "kind: CronJob\nK1: &a {image: a, K2: false}\nmetadata: {name: a, K3: a, labels: {K4: a}}\n\
     spec: {schedule: '@every 1h', K5: a, jobTemplate: {K6: a, spec: {K7: a, template: {K8: a, spec: {K9: a, containers: [\n  \
     {<<: *a, env: [{name: A, L1: a}], resources: {L2: a}}]}}}}}\n";
+
+#[test]
+fn quartz_trigger_without_repeats_runs_once() {
+    let once = "<start-time>2040-01-01T00:00:00Z</start-time><repeat-count>0";
+    let text = QUARTZ.replace("<repeat-count>-1", once).replace("60000", "0");
+    let job = import(&[("a.xml", text.as_str())]).remove(0);
+    assert!(job.task.is_some(), "{job:?}");
+    assert_eq!(job.here[0].to_string(), "2040-01-01T00:00:00.000Z");
+}
 
 #[test]
 fn unknown_fields_of_other_schedulers_are_reported() {
@@ -245,6 +263,12 @@ fn tasks_do_not_depend_on_the_time_of_the_import() {
 }
 
 #[test]
+fn job_on_thursdays_has_a_preview_in_both_systems() {
+    let job = import(&[("/etc/crontab", "0 9 * * THU root a\n")]).remove(0);
+    assert_eq!((job.there.len(), &job.there), (3, &job.here));
+}
+
+#[test]
 fn different_jobs_with_the_same_name_get_no_task() {
     let other = CRON_JOB.replace("1h", "2h");
     let jobs = import(&[("a.yaml", CRON_JOB), ("b.yaml", &other)]);
@@ -267,6 +291,13 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
         assert_eq!(job.task.is_none(), refusal.is_some());
         assert!([job.differences, job.left_out].concat().concat().contains(word), "{word}");
     }
+}
+
+#[test]
+fn random_range_of_cronie_may_omit_its_ends() {
+    let context = Context { zones: &zones::BundledZones, zone: "UTC", now: sched_core::Timestamp::EPOCH };
+    let read = sched_import::translate_expression(Dialect::Cronie, "~ ~5 * * 4~", &context).expect("valid");
+    assert_eq!(read.schedule.to_string(), "cron H(0-59) H(0-5) * * H(4-6)");
 }
 
 #[test]

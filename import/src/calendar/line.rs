@@ -196,31 +196,16 @@ pub(super) fn decode_line(bytes: &[u8]) -> String {
     }
 }
 
-fn parse_digits<T: std::str::FromStr>(text: &str, from: usize, to: usize) -> Option<T> {
-    let part = text.get(from..to)?;
-    if !part.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    part.parse().ok()
+fn is_digits(text: &str, count: usize) -> bool {
+    text.len() == count && text.bytes().all(|b| b.is_ascii_digit())
 }
 
 fn parse_date(text: &str) -> Option<Date> {
-    if text.len() != 8 {
-        return None;
-    }
     // Reject the year 0, because timestamps start at the year 1.
-    let year: i16 = parse_digits(text, 0, 4).filter(|year| *year > 0)?;
-    Date::new(year, parse_digits(text, 4, 6)?, parse_digits(text, 6, 8)?).ok()
+    text.parse::<Date>().ok().filter(|date| is_digits(text, 8) && date.year() > 0)
 }
 
 fn parse_time(text: &str) -> Option<Time> {
-    if text.len() != 6 {
-        return None;
-    }
-    // Treat a leap second (60) as second 59.
-    let second = match parse_digits::<i8>(text, 4, 6)? {
-        60 => 59,
-        second => second,
-    };
-    Time::new(parse_digits(text, 0, 2)?, parse_digits(text, 2, 4)?, second, 0).ok()
+    // Without the `T`, jiff rejects digits that could also be a year and a month. It reads a leap second (60) as second 59.
+    format!("T{text}").parse::<Time>().ok().filter(|_| is_digits(text, 6))
 }

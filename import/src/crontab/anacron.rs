@@ -12,6 +12,8 @@ use sched_proto::action::Action;
 /// The minute of the day at which Debian first starts anacron: 07:30.
 const FIRST_START_MINUTE: u32 = 7 * 60 + 30;
 const DAY_MINUTES: u32 = 24 * 60;
+/// When a zone's offset is read: 2026-01-01. The date is fixed, so that a task does not depend on the time of the import.
+const OFFSET_READ_AT: jiff::Timestamp = jiff::Timestamp::constant(1_767_225_600, 0);
 
 pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<Job> {
     let (mut jobs, mut variables) = (Vec::new(), Variables::new());
@@ -78,9 +80,11 @@ fn translate_period(period: &str, minute: u32, context: &Context<'_>) -> Result<
         "@yearly" | "@annually" => "1 1 *",
         _ => {
             let rejected = |_| TranslationError::Refused(format!("{period:?} is not a period"));
+            let offset = context.zones.zone(context.zone).map_or(0, |zone| zone.to_offset(OFFSET_READ_AT).seconds());
+            let utc_minute = (i64::from(minute) - i64::from(offset) / 60).rem_euclid(i64::from(DAY_MINUTES));
             let schedule = Schedule::Every {
                 every_ms: u64::from(period.parse::<u16>().map_err(rejected)?) * u64::from(DAY_MINUTES) * 60_000,
-                anchor: Timestamp::from_millis(i64::from(minute) * 60_000),
+                anchor: Timestamp::from_millis(utc_minute * 60_000),
             };
             return Expression::new(vec![non_cron_translation(schedule)], context);
         }

@@ -45,7 +45,8 @@ fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Resul
     if let Some((first, last)) = item.split_once('~')
         && !is_debian
     {
-        let (first, last) = (unit.parse_number(first)?, unit.parse_number(last)?);
+        let number = |text: &str, omitted: u8| if text.is_empty() { Ok(omitted) } else { unit.parse_number(text) };
+        let (first, last) = (number(first, unit.least)?, number(last, unit.end)?);
         return Ok(Field::from_special_forms(format!("H({first}-{last})")));
     }
     // Debian's cron ignores trailing text after a number, unless that text starts a range or a step.

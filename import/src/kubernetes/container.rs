@@ -75,7 +75,10 @@ pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result
     }
     action.set_pull(pull_policy(container, &action.image));
     convert_env(container, &mut action, draft);
-    for context in [&pod["securityContext"], &container["securityContext"]] {
+    let contexts = [&pod["securityContext"], &container["securityContext"]];
+    let [user, group] = ["runAsUser", "runAsGroup"].map(|name| contexts.iter().rev().find_map(|of| of[name].as_u64()));
+    action.user = user.map(|user| group.map_or(user.to_string(), |group| format!("{user}:{group}")));
+    for context in contexts {
         convert_security_context(context, &mut action, draft);
     }
     convert_volumes(pod, container, &mut action, draft);
@@ -147,11 +150,7 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
     for (name, value) in context.as_object().into_iter().flatten() {
         match name.as_str() {
             "privileged" => action.privileged = is_on(value),
-            "runAsUser" => {
-                let group = context["runAsGroup"].as_u64().map(|group| format!(":{group}"));
-                action.user = value.as_u64().map(|user| format!("{user}{}", group.unwrap_or_default()));
-            }
-            "runAsGroup" if context["runAsUser"].is_u64() => {}
+            "runAsUser" | "runAsGroup" if action.user.is_some() => {}
             // Nothing needs converting, because a task's container can never escalate its privileges.
             "allowPrivilegeEscalation" if !is_on(value) => {}
             _ => draft.left_out.push(format!("securityContext.{name}")),
@@ -228,6 +227,15 @@ fn parse_quantity(value: &Value) -> Option<f64> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn container_with_its_own_user_keeps_the_group_of_the_pod() {
+        let container = json!({"image": "a", "securityContext": {"runAsUser": 2}});
+        let pod = json!({"securityContext": {"runAsUser": 1, "runAsGroup": 3}, "containers": [container]});
+        let action = container_action(&json!({"spec": {"template": {"spec": pod}}}), &mut JobDraft::default());
+        let Ok(Action::Container(action)) = action else { panic!("no container") };
+        assert_eq!(action.user.as_deref(), Some("2:3"));
+    }
 
     #[test]
     fn double_dollar_sign_is_unescaped() {

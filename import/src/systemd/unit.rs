@@ -278,17 +278,8 @@ impl Unit {
         entries
     }
 
-    pub(super) fn all_values(&self, section: &str, name: &str) -> Vec<&str> {
-        self.entries(section, &[name]).into_iter().map(|(_, value)| value).collect()
-    }
-
     pub(super) fn last_value(&self, section: &str, name: &str) -> Option<&str> {
-        self.all_values(section, name).pop()
-    }
-
-    /// Returns the last value of a setting without marking it as read, so it can still be reported as not imported.
-    pub(super) fn peek(&self, section: &str, name: &str) -> Option<&str> {
-        self.lines(section, &[name]).pop().map(|line| line.value.as_str())
+        self.entries(section, &[name]).pop().map(|(_, value)| value)
     }
 
     /// Parses the last value of a setting. If `parse` rejects the value, the setting is later reported as not imported.
@@ -302,12 +293,9 @@ impl Unit {
         self.parse(section, name, parse_flag).unwrap_or(false)
     }
 
-    /// Returns whether a boolean setting is on. Use this for features that the importer does not support. If the setting is off, it is
-    /// marked as handled. If it is on, it is later reported as not imported.
-    pub(super) fn accept_off(&self, section: &str, name: &str) -> bool {
-        let is_on = self.flag(section, name);
+    /// Marks an unsupported boolean setting as handled if it is off. If it is on, it is later reported as not imported.
+    pub(super) fn accept_off(&self, section: &str, name: &str) {
         self.parse(section, name, |text| parse_flag(text).filter(|is_on| !is_on));
-        is_on
     }
 
     /// Returns all settings, lines and files that the importer did not handle. A setting outside `[Unit]` and `main_section` is prefixed
