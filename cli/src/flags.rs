@@ -114,34 +114,39 @@ fn build_arg(field: &'static Field) -> Arg {
     }
 }
 
-fn read_document(matches: &ArgMatches, wanted: impl Fn(&Field) -> bool) -> Document {
-    let mut document = Document::default();
-    for field in fields().iter().filter(|field| wanted(field)) {
-        let id = field.name.as_str();
-        let items = match field.form {
-            ValueKind::Flag => matches.get_flag(id).then(|| "true".to_owned()).into_iter().collect(),
-            _ => matches.get_many::<String>(id).into_iter().flatten().cloned().collect(),
-        };
-        document.set(field, items);
-    }
-    document
-}
-
 /// The group of all flags that describe a task.
 pub(crate) const TASK_FLAGS_GROUP: &str = "task";
 
 /// The flags for all fields of a task, except the namespace, which is a global flag.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TaskFlags(pub(crate) Document);
+pub(crate) type TaskFlags = FieldFlags<false>;
 
-fn is_task_field(field: &Field) -> bool {
-    field.name != "namespace"
+/// The flags that describe a recurring schedule.
+pub(crate) type RecurrenceFlags = FieldFlags<true>;
+
+/// Flags that fill a document.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FieldFlags<const ONLY_RECURRENCE: bool>(pub(crate) Document);
+
+/// Returns the fields that get a flag.
+fn flag_fields(only_recurrence: bool) -> impl Iterator<Item = &'static Field> + Clone {
+    const RECURRENCE_FLAGS: [&str; 11] =
+        ["every", "anchor", "cron", "rrule", "dtstart", "rdate", "exdate", "tz", "dst", "calendars", "on_closed"];
+    fields().iter().filter(move |field| {
+        if only_recurrence {
+            field.name.strip_prefix("schedule.").is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
+        } else {
+            field.name != "namespace"
+        }
+    })
 }
 
-impl Args for TaskFlags {
+impl<const ONLY_RECURRENCE: bool> Args for FieldFlags<ONLY_RECURRENCE> {
     fn augment_args(command: Command) -> Command {
+        let fields = flag_fields(ONLY_RECURRENCE);
+        if ONLY_RECURRENCE {
+            return command.args(fields.map(|field| build_arg(field).help_heading(None::<&str>)));
+        }
         let is_main = |field: &&Field| field.name.starts_with("schedule.") || field.name.starts_with("action.");
-        let fields = fields().iter().filter(|field| is_task_field(field));
         let group = ArgGroup::new(TASK_FLAGS_GROUP).multiple(true);
         let group = group.args(fields.clone().map(|field| field.name.as_str()));
         // Put the schedule and action flags first, so that the help begins with them.
@@ -154,41 +159,18 @@ impl Args for TaskFlags {
     }
 }
 
-impl FromArgMatches for TaskFlags {
+impl<const ONLY_RECURRENCE: bool> FromArgMatches for FieldFlags<ONLY_RECURRENCE> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self(read_document(matches, is_task_field)))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-/// The flags that describe a recurring schedule.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RecurrenceFlags(pub(crate) Document);
-
-fn is_recurrence_field(field: &Field) -> bool {
-    const RECURRENCE_FLAGS: [&str; 11] =
-        ["every", "anchor", "cron", "rrule", "dtstart", "rdate", "exdate", "tz", "dst", "calendars", "on_closed"];
-    field.name.strip_prefix("schedule.").is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
-}
-
-impl Args for RecurrenceFlags {
-    fn augment_args(command: Command) -> Command {
-        let fields = fields().iter().filter(|field| is_recurrence_field(field));
-        command.args(fields.map(|field| build_arg(field).help_heading(None::<&str>)))
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        Self::augment_args(command)
-    }
-}
-
-impl FromArgMatches for RecurrenceFlags {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self(read_document(matches, is_recurrence_field)))
+        let mut document = Document::default();
+        for field in flag_fields(ONLY_RECURRENCE) {
+            let id = field.name.as_str();
+            let items = match field.form {
+                ValueKind::Flag => matches.get_flag(id).then(|| "true".to_owned()).into_iter().collect(),
+                _ => matches.get_many::<String>(id).into_iter().flatten().cloned().collect(),
+            };
+            document.set(field, items);
+        }
+        Ok(Self(document))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

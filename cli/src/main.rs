@@ -35,7 +35,7 @@ fn main() -> ExitCode {
         matches.and_then(|matches| args::check_namespace_flag(args::Cli::from_arg_matches(&matches)?, &matches));
     let args = parsed.unwrap_or_else(|mut error| {
         if error.use_stderr() {
-            let words: Vec<String> = std::env::args().skip(1).collect();
+            let words: Vec<String> = std::env::args_os().skip(1).map(|word| word.display().to_string()).collect();
             let unexpected = match error.get(ContextKind::InvalidArg) {
                 Some(ContextValue::String(word)) => Some(word.as_str()),
                 _ => None,

@@ -14,7 +14,16 @@ pub(crate) fn print_data<T: Serialize + ?Sized>(
     value: &T,
     table: impl FnOnce(&T) -> String,
 ) -> Result<(), CliError> {
-    let text = match format {
+    print_text(&format_data(format, value, table)?)
+}
+
+/// Returns the text that [`print_data`] writes.
+pub(crate) fn format_data<T: Serialize + ?Sized>(
+    format: Format,
+    value: &T,
+    table: impl FnOnce(&T) -> String,
+) -> Result<String, CliError> {
+    Ok(match format {
         // Escape control characters, so that text in the table cannot control the terminal.
         Format::Table | Format::Wide => escape_controls(&table(value)),
         Format::Json => {
@@ -22,11 +31,15 @@ pub(crate) fn print_data<T: Serialize + ?Sized>(
             format!("{json}\n")
         }
         Format::Yaml => sched_document::yaml::to_string(&value).map_err(std::io::Error::other)?,
-    };
-    write(text.as_bytes())
+    })
 }
 
-/// Writes bytes as they are.
+/// Writes text. A closed pipe is ignored, so that the command finishes its work and keeps its exit code.
+pub(crate) fn print_text(text: &str) -> Result<(), CliError> {
+    write(text.as_bytes()).or_else(|error| if error.exit_code() == 0 { Ok(()) } else { Err(error) })
+}
+
+/// Writes bytes as they are. A closed pipe is returned as an error, so that a stream ends.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), CliError> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(bytes)?;

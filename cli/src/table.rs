@@ -79,7 +79,7 @@ impl Table {
     }
 }
 
-/// Escapes all control characters, so that text from a task cannot control the terminal. They appear as escape sequences such as `\x1b` or
+/// Escapes all control characters, so that text from a task cannot control the terminal. They appear as sequences such as `\u{1b}` or
 /// `\u{202e}`. Newlines and tabs are escaped too.
 pub(crate) fn escape_line(text: &str) -> String {
     escape_controls(text).replace('\n', "\\n").replace('\t', "\\t")

@@ -47,7 +47,7 @@ use sched_document::request::RequestScope;
 use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
 use sched_proto::rpc::{PagedRpc, UnaryRpc};
-use sched_proto::show::State;
+use sched_proto::show::{State, shell_quote};
 use sched_trust::{Credentials, UntrustedServerError, is_loopback};
 use serde::Serialize;
 use std::ffi::OsString;
@@ -224,7 +224,7 @@ async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<Strin
         .into_iter()
         .filter_map(|task| task.spec)
         .filter(|spec| spec.name.as_deref() == Some(name) && spec.namespace != cluster.global.namespace())
-        .map(|spec| format!("-n {}", tokens::shell_quote(&spec.namespace)))
+        .map(|spec| format!("-n {}", shell_quote(&spec.namespace)))
         .collect();
     if flags.len() > SUGGESTED_NAMESPACES_MAX {
         flags.truncate(SUGGESTED_NAMESPACES_MAX);
@@ -379,6 +379,14 @@ impl CommandContext {
             }
         }
         (replies, outcome)
+    }
+
+    /// Fetches a task, if it exists.
+    async fn find_task(&self, task: &TaskRef) -> Result<Option<v1::Task>, ClientError> {
+        match self.client.task(task).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            reply => Ok(reply?.task),
+        }
     }
 
     /// Parses a task argument into the protobuf type that requests use.

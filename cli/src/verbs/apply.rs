@@ -160,9 +160,7 @@ async fn add_next_occurrences(cluster: &CommandContext, accepted: &mut [(&Submis
     let with_calendars =
         accepted.iter_mut().filter(|(submission, applied)| applied.result != "unchanged" && has_more(&submission.spec));
     for (_, applied) in with_calendars.take(CALENDAR_LOOKUPS_MAX) {
-        if let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(applied.task.id))).await
-            && let Some(task) = reply.task
-        {
+        if let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(applied.task.id))).await {
             applied.note = AppliedTaskView::needs_note(&task).or(applied.note.take());
             applied.task =
                 v1::TaskReply { warnings: std::mem::take(&mut applied.task.warnings), ..v1::TaskReply::from(&task) };

@@ -21,10 +21,8 @@ pub(super) async fn find_jobs<'a>(
 ) -> Result<Vec<(&'a str, v1::Task)>, CliError> {
     let mut jobs = Vec::new();
     for word in words.iter().filter(|word| word.parse::<RunId>().is_err()) {
-        match cluster.client.task(&cluster.task_ref(word)).await {
-            Err(error) if error.is_not_found() => {}
-            reply => jobs.extend(reply?.task.filter(|task| calls_of(task).is_some()).map(|task| (&word[..], task))),
-        }
+        let task = cluster.find_task(&cluster.task_ref(word)).await?;
+        jobs.extend(task.filter(|task| calls_of(task).is_some()).map(|task| (&word[..], task)));
     }
     Ok(jobs)
 }

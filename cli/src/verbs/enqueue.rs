@@ -26,8 +26,7 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
         return dry_run(cluster, &submission).await;
     }
     let spec = submission.spec.clone();
-    let submitted = cluster.client.submit(submission).await;
-    let handle = match submitted {
+    let handle = match cluster.client.submit(submission).await {
         Ok(reply) => reply,
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
@@ -88,8 +87,7 @@ async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> 
     };
     failure.message = replace_fields_with_flags(&failure.message);
     if let Some(id) = failure.existing_task
-        && let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(id))).await
-        && let Some(task) = reply.task
+        && let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(id))).await
     {
         failure.message = name_taken_message(&task);
     }

@@ -131,18 +131,11 @@ async fn replace_upstream_ids_with_names(
         let TaskRef::Id(TaskId(id)) = *parent else {
             continue;
         };
-        let known = exported.iter().find(|task| task.id == id).cloned();
-        let task = match known {
-            Some(task) => Some(task),
-            None => match cluster.client.task(parent).await {
-                Err(error) if error.is_not_found() => {
-                    return Err(invalid(format!("task {id} no longer exists")).into());
-                }
-                reply => reply?.task,
-            },
+        let task = match exported.iter().find(|task| task.id == id) {
+            Some(task) => task.clone(),
+            None => cluster.find_task(parent).await?.ok_or_else(|| invalid(format!("task {id} no longer exists")))?,
         };
-        let named = task.as_ref().and_then(decode_task_spec);
-        let named = named.and_then(|spec| Some((spec.namespace, spec.name?)));
+        let named = decode_task_spec(&task).and_then(|spec| Some((spec.namespace, spec.name?)));
 
         let (namespace, name) = named.ok_or_else(|| {
             let advice = format!("schedcli update {id} --name NAME");

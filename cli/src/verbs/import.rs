@@ -1,6 +1,5 @@
 //! `import`: converts the jobs of other schedulers to tasks.
 
-use super::access::tokens::shell_quote;
 use super::{CommandContext, apply, document_context, find_zone};
 use crate::args::{GlobalOptions, Import, KubernetesJobRunMode, PruneSelector, SourceSystem, value_name};
 use crate::error::CliError;
@@ -13,6 +12,7 @@ use sched_core::Timestamp;
 use sched_core::task::PolicySpec;
 use sched_document::{Document, name};
 use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, Job};
+use sched_proto::show::shell_quote;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -61,7 +61,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     warn_of_differences(&cluster.global, &jobs);
     if cluster.global.output.is_human_readable() {
         let plan = format_plan(&jobs) + &allowed_users_advice(&jobs, cluster.global.namespace());
-        output::write(output::escape_controls(&format!("{plan}\n")).as_bytes())?;
+        output::print_text(&output::escape_controls(&format!("{plan}\n")))?;
     }
     let documents = to_documents(&jobs);
     if documents.is_empty() {
@@ -76,8 +76,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     }
     // A cron job, a timer and a task that someone has written can all be called `backup`.
     for job in jobs.iter().filter(|job| job.origin.is_some() && job.task.is_some()) {
-        let existing =
-            super::take_over::find_task(cluster, &cluster.task_ref(&job.name)).await?.and_then(|task| task.spec);
+        let existing = cluster.find_task(&cluster.task_ref(&job.name)).await?.and_then(|task| task.spec);
         if existing.is_some_and(|spec| spec.labels.get(IMPORT_LABEL) != Some(&value_name(args.system))) {
             let name = &job.name;
             return Err(CliError::Failed(format!(

@@ -46,6 +46,7 @@ pub(super) fn print_next_occurrences(
     }
     let zones = SystemZones::open();
     let (input, context) = (&args.schedule.0, document_context(&zones, Path::new(""), "default"));
+    input.check().map_err(usage_error)?;
     let schedule = input.schedule(&context).map_err(usage_error)?;
     let recurrence = Recurrence::compile(&schedule, &args.name, &zones);
     let recurrence = recurrence.map_err(CliError::usage)?;

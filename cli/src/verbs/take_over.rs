@@ -192,7 +192,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         planned.extend(plan_handover(job, &host, cluster.global.namespace(), &mut existing)?);
     }
     if cluster.global.output.is_human_readable() && !jobs.is_empty() {
-        output::write(output::escape_controls(&format!("{}\n", import::format_plan(&jobs))).as_bytes())?;
+        output::print_text(&output::escape_controls(&format!("{}\n", import::format_plan(&jobs))))?;
     }
     let workers = wait_for_own_worker(cluster, &host).await?;
     let planned_names: BTreeSet<String> = planned.iter().map(|job| job.name.clone()).collect();
@@ -436,7 +436,7 @@ async fn check_handover(
         return Err(CliError::Failed("another task has its name; rename or dequeue that task".to_owned()));
     }
     let imported_name = job.name.strip_prefix(&format!("{host}.")).unwrap_or(&job.name);
-    let imported = find_task(cluster, &cluster.task_ref(imported_name)).await?;
+    let imported = cluster.find_task(&cluster.task_ref(imported_name)).await?;
     let is_for_other_host = |policy: &v1::Param| {
         policy.key == "require" && policy.value.strip_prefix("host=").is_some_and(|other| other != host)
     };
@@ -544,7 +544,7 @@ async fn try_to_move_job(
 ) -> Result<Option<AppliedTaskView>, CliError> {
     match move_job(cluster, record, job.clone()).await {
         Err(error) if job.fails_alone(&error) && job.id.is_none() => {
-            let task = find_task(cluster, &job.by_name()).await?;
+            let task = cluster.find_task(&job.by_name()).await?;
             return_job(cluster, &Handover { id: task.as_ref().map(|task| task.id), ..job.clone() }, task).await?;
             record.remove(&job)?;
             job.report_staying(&error);
@@ -567,7 +567,7 @@ async fn move_job(
         record.put(&job)?;
     }
     if job.keeps_task {
-        return Ok(to_result(find_task(cluster, &job.task_ref()).await?.unwrap_or_default(), "switched off again"));
+        return Ok(to_result(cluster.find_task(&job.task_ref()).await?.unwrap_or_default(), "switched off again"));
     }
     let result = if job.id.is_some() { "updated from its changed line" } else { "taken over" };
     let (submission, recurrence) = job.compile()?;
@@ -624,7 +624,8 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
 
 /// Gives the jobs back after [`undo`] has failed with `error`. Their tasks stay in the cluster, but give way to the originals.
 pub(super) async fn undo_without_cluster(error: CliError) -> Result<(), CliError> {
-    if !machine::resolve(RECORD_FILE).exists() {
+    // A failed check or a failed step on this machine does not mean that the cluster is gone.
+    if matches!(error, CliError::Failed(_)) || !machine::resolve(RECORD_FILE).exists() {
         return Err(error);
     }
     let ((mut record, _lock), mut names) = (Record::open(String::new())?, String::new());
@@ -654,7 +655,7 @@ async fn return_jobs(
     record.save()?;
     let mut returned = Vec::new();
     while let Some(mut job) = record.jobs.iter().rfind(|job| !job.is_among(kept)).cloned() {
-        let task = find_task(cluster, &job.task_ref()).await?;
+        let task = cluster.find_task(&job.task_ref()).await?;
         if !machine::exists(&job.origin, &job.name)? {
             returned.extend(task.map(|task| to_result(task, "kept: its original is gone")));
         } else {
@@ -683,7 +684,7 @@ async fn return_job(
     machine::wait_for_quiet_time(&job.origin).await;
     if task.as_ref().is_some_and(|task| task.state() != v1::TaskState::Terminated) {
         cluster.client.dequeue(&job.task_ref(), false).await?;
-        task = find_task(cluster, &job.task_ref()).await?;
+        task = cluster.find_task(&job.task_ref()).await?;
     }
     let mut handled_until = job.handled_until;
     if let Some(task) = &task {
@@ -721,13 +722,6 @@ async fn has_started(cluster: &CommandContext, run: &v1::Run) -> Result<bool, Cl
     let request = v1::ListRunsRequest { parent: run.id, ..Default::default() };
     let children = cluster.client.list_all(request).await?;
     Ok(children.iter().any(|child| child.attempts_count > 0))
-}
-
-pub(super) async fn find_task(cluster: &CommandContext, task: &TaskRef) -> Result<Option<v1::Task>, CliError> {
-    match cluster.client.task(task).await {
-        Err(error) if error.is_not_found() => Ok(None),
-        reply => Ok(reply?.task),
-    }
 }
 
 fn to_result(task: v1::Task, result: &str) -> AppliedTaskView {

@@ -1,6 +1,6 @@
 //! Verbs that show and change existing tasks.
 
-use super::{CommandContext, TaskOrRun, calls, fetch_list, newest_runs};
+use super::{CommandContext, Page, TaskOrRun, calls, fetch_list};
 use crate::args::{
     Dequeue, Format, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskOrRunArg, TaskSelection, TaskStateArg,
 };
@@ -21,8 +21,8 @@ use sched_proto::v1::TaskState;
 /// Maximum number of times to read a task's ledger if it keeps changing between reads. At this limit, the latest result is shown.
 const LEDGER_READS_MAX: u32 = 10;
 
-fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply]) -> Result<(), CliError> {
-    if handles.is_empty() {
+fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply], has_failed: bool) -> Result<(), CliError> {
+    if handles.is_empty() && (has_failed || cluster.global.output.is_human_readable()) {
         return Ok(());
     }
     super::warnings::print_from_node(cluster, handles);
@@ -42,7 +42,7 @@ pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<
     let (replies, outcome) = cluster.call_for_each(requests).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
     replies.iter().for_each(warn_about_orphans);
-    print_task_handles(cluster, &replies)?;
+    print_task_handles(cluster, &replies, outcome.is_err())?;
     if !args.kill {
         warn_about_live_runs(cluster, &ids).await;
     }
@@ -116,7 +116,7 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
         requests.push((task.as_str(), args.request.to_message(task, &scope).map_err(request_field_usage_error)?));
     }
     let (replies, outcome) = cluster.call_for_each(requests.into_iter()).await;
-    print_task_handles(cluster, &replies)?;
+    print_task_handles(cluster, &replies, outcome.is_err())?;
     outcome
 }
 
@@ -125,7 +125,7 @@ pub(super) async fn resume(cluster: &CommandContext, args: &TaskSelection) -> Re
     let requests =
         tasks.iter().map(|task| (task, v1::ResumeRequest { request: None, task: cluster.wire_task_ref(task) }));
     let (replies, outcome) = cluster.call_for_each(requests).await;
-    print_task_handles(cluster, &replies)?;
+    print_task_handles(cluster, &replies, outcome.is_err())?;
     outcome
 }
 
@@ -263,20 +263,19 @@ pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> 
     if outcomes.is_cut {
         output::print_message("schedcli: this task has more outcomes than one list reads; --before shows older ones");
     }
-    let mut lines = reply.ledger;
-    let mut readings = 1;
+    let (mut lines, mut runs) = (reply.ledger, Vec::new());
     // Repeat until the ledger stops changing. Ledger lines and runs come from separate calls, so a line that is written between the calls
     // would be missing from the list.
-    let runs = loop {
-        let runs = newest_runs(client, &task, &[], args.limit).await?;
+    for _ in 0..LEDGER_READS_MAX {
+        let request =
+            v1::ListRunsRequest { task: Some(to_wire::task_ref(&task)), until_unix_ms: before, ..Default::default() };
+        runs = client.list(request, Page { limit: args.limit, ..Page::default() }, |_| true).await?.0;
         let now = client.task(&task).await?.ledger;
-        let done = now == lines || readings == LEDGER_READS_MAX;
-        lines = now;
-        if done {
-            break runs;
+        if now == lines {
+            break;
         }
-        readings += 1;
-    };
+        lines = now;
+    }
     let mut list = list_occurrences_newest_first(runs, lines, &outcomes, before);
     list.truncate(usize::try_from(args.limit).unwrap_or(usize::MAX));
     cluster.print(&list, |list| view::occurrence_table(list, zone.as_deref()))

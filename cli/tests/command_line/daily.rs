@@ -43,10 +43,21 @@ async fn tasks_are_paused_and_resumed_by_label() {
     }
     for (verb, expected) in [("pause", [true, false, true]), ("resume", [false; 3])] {
         run_ok(&cluster, &format!("{verb} --label team=shop")).await;
+        assert_eq!(run_ok(&cluster, &format!("{verb} --label team=shop -o json")).await, "[]\n");
         let tasks = run_json(&cluster, "list -o json").await;
         assert_eq!([0, 1, 2].map(|place| tasks[place]["paused"] == true), expected);
     }
     assert_fails(&cluster, "pause --label team=shpo", 4, &["no active task"]).await;
+}
+
+#[tokio::test]
+async fn closed_pipe_keeps_the_exit_code_of_a_failed_run() {
+    let cluster = start_node_with_slots(1).await;
+    run_ok(&cluster, "enqueue --name x --manual --tries 1 -- false").await;
+    let mut waiting = command(&cluster.endpoint_list(), "run x --wait -o json");
+    let mut waiting = waiting.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("starts");
+    drop(waiting.stdout.take());
+    assert_eq!(waiting.wait().await.expect("ends").code(), Some(1));
 }
 
 #[tokio::test]

@@ -208,3 +208,12 @@ async fn without_arguments_the_help_is_shown() {
     assert_eq!(ran.code, 2);
     ran.assert_stderr_contains("Usage: schedcli");
 }
+
+#[test]
+fn argument_that_is_not_utf8_is_wrong_usage() {
+    use std::os::unix::ffi::OsStrExt as _;
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_schedcli"));
+    command.args(["enqueue", "--", "cat"]).arg(std::ffi::OsStr::from_bytes(b"caf\xe9"));
+    let output = command.output().expect("the program starts");
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+}

@@ -23,6 +23,14 @@ async fn next_lists_occurrences_without_a_cluster() {
 }
 
 #[tokio::test]
+async fn next_refuses_flags_that_do_not_apply() {
+    for flag in ["--anchor", "--exdate"] {
+        let ran = run_without_cluster(&format!("next --cron @daily {flag} 2027-01-01T00:00:00Z")).await;
+        ran.expect_failure(2, &[flag, "only together with"]);
+    }
+}
+
+#[tokio::test]
 async fn next_explain_describes_schedule_and_clock_changes() {
     let next = async |flags: &str| run_without_cluster(&format!("next --explain {flags}")).await;
     let flags = "--cron '30 2 * * *' --tz Europe/Berlin --count 1";

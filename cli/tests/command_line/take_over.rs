@@ -303,6 +303,16 @@ async fn line_that_comes_back_is_reported_and_taken_over_into_the_same_task() {
 }
 
 #[tokio::test]
+async fn refused_undo_changes_nothing() {
+    let machine = Machine::start().await;
+    machine.take_over(CRON).await.expect_success();
+    let before = (machine.read(CRONTAB_PATH), machine.read(RECORD));
+    run_ok(&machine.cluster, "shutdown").await;
+    machine.run("import undo").await.expect_failure(1, &["shut down", "Nothing has changed"]);
+    assert_eq!((machine.read(CRONTAB_PATH), machine.read(RECORD)), before);
+}
+
+#[tokio::test]
 async fn undo_works_without_a_cluster_and_doubles_no_line() {
     let machine = Machine::start().await;
     machine.take_over(CRON).await.expect_success();

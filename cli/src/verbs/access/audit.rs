@@ -103,7 +103,9 @@ fn print_lines(cluster: &CommandContext, lines: Vec<v1::AuditLine>) -> Result<()
                 let json = serde_json::to_string(&line).map_err(std::io::Error::other)?;
                 output::write(format!("{json}\n").as_bytes())?;
             }
-            format => output::print_data(format, &[line], |lines| view::audit_lines(lines))?,
+            format => {
+                output::write(output::format_data(format, &[line], |lines| view::audit_lines(lines))?.as_bytes())?
+            }
         }
     }
     Ok(())

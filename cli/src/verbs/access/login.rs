@@ -1,7 +1,7 @@
 //! `login`: gets a personal token, and stores it with the addresses of the cluster.
 
 use super::contexts;
-use super::tokens::{PERSONAL_TOKEN_LIFETIME_MS, shell_quote};
+use super::tokens::PERSONAL_TOKEN_LIFETIME_MS;
 use crate::args::GlobalOptions;
 use crate::args::access::Login;
 use crate::error::CliError;
@@ -10,6 +10,7 @@ use crate::{input, output};
 use sched_client::{Client, ClientError, v1};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::task::validate;
+use sched_proto::show::shell_quote;
 use sched_trust::{ClusterLogin, Credentials, CredentialsError, Token};
 use std::path::Path;
 

@@ -8,6 +8,7 @@ use crate::{output, view};
 use sched_client::v1;
 use sched_core::limits::DURATION_MS_MAX;
 use sched_document::view::NewToken;
+use sched_proto::show::shell_quote;
 use sched_trust::is_loopback;
 use std::num::NonZeroU32;
 
@@ -165,16 +166,6 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
         }
         _ if args.program => None,
         _ => Some(format!("echo {token} | schedcli login {clients}")),
-    }
-}
-
-/// Quotes a word for the shell, if necessary.
-pub(in crate::verbs) fn shell_quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
     }
 }
 
