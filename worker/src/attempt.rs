@@ -108,8 +108,7 @@ impl AttemptRunner {
     async fn execute(&self, job: &Job, stopper: &StopRequester, started: StartTime) -> Option<RunResult> {
         let started_at = started.wall;
         let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
-        let has_secrets = !secret_names(&job.action).is_empty();
-        if has_secrets {
+        if !secret_names(&job.action).is_empty() {
             output.set_secret_mask(SecretRedactor::new(job.secrets.values()));
         }
         // Skip the rule check for an attempt that was adopted after a worker restart. It was checked when it started, and newer rules do
@@ -127,9 +126,8 @@ impl AttemptRunner {
             self.collect_result(job, &mut outcome, &mut output).await;
         }
         // Mask secrets in the reason, because it can quote a server's response that contains a secret.
-        if has_secrets && let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
-        {
-            *reason = SecretRedactor::new(job.secrets.values()).redact_text(reason);
+        if let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict {
+            *reason = String::from_utf8_lossy(&output.redact(reason.clone().into_bytes())).into_owned();
         }
         let verdict = outcome
             .verdict

@@ -21,7 +21,7 @@ use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_trust::is_loopback;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Default log filter.
@@ -81,16 +81,6 @@ crate::define_settings! {
         #[command(flatten)]
         #[serde(flatten)]
         pub common: CommonSettings,
-    }
-}
-
-impl WorkerSettings {
-    /// Reads a file of settings.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`read_toml`].
-    pub fn read_file(path: &Path) -> Result<Self, ConfigError> {
-        read_toml(path)
     }
 }
 
@@ -235,6 +225,13 @@ mod tests {
     }
 
     #[test]
+    fn boolean_settings_accept_one_for_true() {
+        let command = <WorkerSettings as clap::Args>::augment_args(clap::Command::new("worker"));
+        let given = command.try_get_matches_from(["worker", "--dedicated=1", "--online-only=1"]).unwrap();
+        assert_eq!(given.get_one::<bool>("online_only"), Some(&true));
+    }
+
+    #[test]
     fn only_data_dir_and_join_are_required() {
         let config = WorkerConfig::resolve(settings("127.0.0.1:7400,[::1]:7400,localhost:1")).unwrap();
         assert_eq!((config.slots, config.drain_ms, config.name.as_str()), (SLOTS_DEFAULT, 10_000, ""));
@@ -254,6 +251,13 @@ mod tests {
             ..settings("127.0.0.1:1")
         };
         assert!(resolve_error(long).contains("from 0s to 1d"));
+    }
+
+    #[test]
+    fn log_filter_with_unknown_level_is_refused() {
+        for (filter, is_valid) in [("warning", false), ("WARN", true), ("info,schednode=debug", true)] {
+            assert_eq!(check_log_filter(filter.to_owned()).is_ok(), is_valid, "{filter}");
+        }
     }
 
     #[test]

@@ -10,8 +10,7 @@
 //!
 //! [`Worker`] runs inside a node, or in the program `schedworker`, which is built from [`standalone`] and [`config`].
 //!
-//! The worker runs only on Linux, because it watches processes through pidfds. With a pidfd, it can signal a process group before the
-//! system can reuse the group's id.
+//! The worker runs only on Linux, because its supervisors rely on subreapers, pidfds and `/proc`.
 #![forbid(unsafe_code)]
 // Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep running when its terminal is closed or the
 // disk is full.

@@ -55,7 +55,7 @@ struct SettingsArgs {
 impl SettingsArgs {
     fn resolve(mut self) -> Result<WorkerConfig, config::ConfigError> {
         if let Some(path) = &self.file {
-            self.settings = self.settings.or(WorkerSettings::read_file(path)?);
+            self.settings = self.settings.or(config::read_toml(path)?);
         }
         WorkerConfig::resolve(self.settings)
     }

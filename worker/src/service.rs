@@ -107,7 +107,11 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
         let id = flag.get_id().as_str();
         if let (Some(variable), Some(ValueSource::CommandLine)) = (flag.get_env(), given.value_source(id)) {
             let values = given.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
-            let value = values.collect::<Vec<_>>().join(",");
+            let mut value = values.collect::<Vec<_>>().join(",");
+            // The service has another working directory.
+            if let Ok(Some(path)) = given.try_get_one::<PathBuf>(id) {
+                value = std::path::absolute(path).map_err(|e| format!("{id}: {e}"))?.display().to_string();
+            }
             if value.contains(char::is_control) {
                 return Err(format!("{id}: {value:?} has a control character"));
             }

@@ -55,6 +55,9 @@ pub enum StandaloneError {
     /// The folder is the data folder of a node.
     #[error("{} is the data folder of a node; a worker needs a folder of its own", .0.display())]
     OfANode(PathBuf),
+    /// The folder has foreign files, and no worker has used it.
+    #[error("{} is not empty; a worker needs a folder of its own", .0.display())]
+    NotEmpty(PathBuf),
     /// The folder belongs to another cluster.
     #[error(
         "{dir} belongs to a worker of cluster {known}, the nodes of --join are cluster {found}; join the old one, or start with an empty folder",
@@ -97,12 +100,20 @@ impl Folder {
             move |source| StandaloneError::Folder { path, source }
         };
         fs::create_dir_all(dir).map_err(failed(dir))?;
-        // Exempt these folders from the ownership check, because runs put symbolic links and files owned by other users into them.
-        let files_of_runs = ["work", "namespaces", "output", "results"].map(|folder| dir.join("worker").join(folder));
-        sched_ownership::restrict_to_owner(dir, &files_of_runs)?;
         if dir.join(NODE_FILE).exists() {
             return Err(StandaloneError::OfANode(dir.to_owned()));
         }
+        // Reject a mistyped path before its files lose their permissions. A new volume or home folder may have hidden files.
+        let is_foreign = |file: &str| {
+            !file.starts_with('.') && ![LOCK_FILE, NAME_FILE, CLUSTER_FILE, "worker", "lost+found"].contains(&file)
+        };
+        let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        if entries.any(|entry| is_foreign(&entry.file_name().to_string_lossy())) && !dir.join(LOCK_FILE).exists() {
+            return Err(StandaloneError::NotEmpty(dir.to_owned()));
+        }
+        // Exempt these folders from the ownership check, because runs put symbolic links and files owned by other users into them.
+        let files_of_runs = ["work", "namespaces", "output", "results"].map(|folder| dir.join("worker").join(folder));
+        sched_ownership::restrict_to_owner(dir, &files_of_runs)?;
         let path = dir.join(LOCK_FILE);
         let lock = File::options().create(true).append(true).open(&path).map_err(failed(&path))?;
         match lock.try_lock() {
@@ -352,6 +363,19 @@ mod tests {
         assert_eq!(Folder::open(&path, "other").unwrap().name, "other", "what is said wins");
         fs::write(path.join(NODE_FILE), "x").unwrap();
         assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::OfANode(_))));
+    }
+
+    #[test]
+    fn folder_with_foreign_files_is_refused_and_keeps_its_permissions() {
+        use std::os::unix::fs::PermissionsExt;
+        for name in ["notes", NODE_FILE] {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join(name);
+            fs::write(&file, "x").unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+            assert!(Folder::open(dir.path(), "").is_err(), "{name}");
+            assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o644, "{name}");
+        }
     }
 
     #[test]

@@ -233,6 +233,10 @@ pub fn check_nonzero(setting: &'static str, value: u32) -> Result<u32, ConfigErr
 /// # Errors
 /// Fails if the value is not a list of levels and targets.
 pub fn check_log_filter(value: String) -> Result<String, ConfigError> {
+    // `Targets` reads an unknown word, such as `warning`, as the only target to log.
+    if !value.contains(['=', ',']) && value.parse::<tracing_subscriber::filter::LevelFilter>().is_err() {
+        return Err(invalid_setting("log", &value, "expected error, warn, info, debug, trace, or target=level"));
+    }
     match value.parse::<tracing_subscriber::filter::Targets>() {
         Ok(_) => Ok(value),
         Err(e) => Err(invalid_setting(

@@ -38,7 +38,8 @@ crate::define_settings! {
         pub allow_users: Option<Vec<String>>,
 
         /// Whether the worker starts nothing while it has no contact with the cluster, not even its local tasks. Default: false.
-        #[arg(long, env = "SCHED_ONLINE_ONLY", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+        #[arg(long, env = "SCHED_ONLINE_ONLY", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
+            value_parser = clap::builder::BoolishValueParser::new())]
         pub online_only: Option<bool>,
 
         /// Container engine for tasks: the socket of Docker or Podman, `auto` to detect the engine, or `none`. Access to the socket amounts

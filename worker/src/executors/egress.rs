@@ -150,19 +150,11 @@ async fn look_up(name: String) -> Result<Vec<SocketAddr>, BoxedError> {
 
 /// Returns the addresses in `found` that the rule allows. If the rule rejects every address, returns the first rejection as an error.
 fn filter_allowed(reach: &EgressRule, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, BoxedError> {
-    let mut refusal = None;
-    let check = |address: &SocketAddr| match reach.check(address.ip()) {
-        Ok(()) => true,
-        Err(e) => {
-            refusal.get_or_insert(e);
-            false
-        }
-    };
-    let allowed: Vec<SocketAddr> = found.filter(check).collect();
-    match refusal {
-        Some(refusal) if allowed.is_empty() => Err(refusal.into()),
-        _ => Ok(allowed),
+    let (allowed, refused): (Vec<_>, Vec<_>) = found.partition(|address| reach.check(address.ip()).is_ok());
+    if let Some(first) = refused.first().filter(|_| allowed.is_empty()) {
+        reach.check(first.ip())?;
     }
+    Ok(allowed)
 }
 
 #[cfg(test)]

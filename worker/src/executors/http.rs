@@ -182,6 +182,9 @@ fn build_request(client: &Client, url: Url, job: &Job, action: &HttpAction, iden
         *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
     } else if !action.body.is_empty() {
         *request.body_mut() = Some(action.body.clone().into());
+    } else if [Method::POST, Method::PUT, Method::PATCH].contains(request.method()) {
+        // hyper sends no length for an empty body, and some servers then respond with 411.
+        request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
     Ok(request)
 }

@@ -146,7 +146,12 @@ impl KubernetesExecutor {
             };
             match answer {
                 // A Job with this name is being deleted. Try again, because the name will soon be free.
-                Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {}
+                Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {
+                    if Instant::now() >= give_up {
+                        let reason = format!("an earlier Job {name} is still being deleted");
+                        return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, reason));
+                    }
+                }
                 Ok(found) => break found,
                 Err(ApiError::Missing) if job.reattach_only => {
                     return Err(Outcome::permanently_unknown(format!(
@@ -190,11 +195,18 @@ impl KubernetesExecutor {
     /// Waits until a Job has ended. Gives up if the Job's pod takes too long to start.
     async fn wait_for_job_end(&self, api: &Api, name: &str, job: &Job) -> JobEnd {
         let mut since: Option<(Duration, Instant)> = None;
+        let mut is_failing = false;
         loop {
             let found = match api.job(name).await {
                 Err(ApiError::Missing) => return JobEnd::Deleted,
+                Err(problem) if !is_failing => {
+                    let error = problem.describe();
+                    tracing::warn!(job = name, %error, "the state of a Job cannot be read; trying again");
+                    Value::Null
+                }
                 found => found.unwrap_or_default(),
             };
+            is_failing = found.is_null();
             let mut conditions = found["status"]["conditions"].as_array().into_iter().flatten();
             let is_end = |condition: &&Value| {
                 condition["status"] == "True" && (condition["type"] == "Complete" || condition["type"] == "Failed")

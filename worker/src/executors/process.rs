@@ -1,25 +1,19 @@
 //! Runs a process without a [supervisor](sched_supervisor), for workers inside tests. The process leads its own process group. Descendants
 //! that leave the group are not killed.
 
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::io;
-use std::os::fd::OwnedFd;
 use std::process::ExitStatus;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::process::{Child, Command};
+use tokio::signal::unix::{self, SignalKind};
 
 /// A running process that leads its own process group.
 ///
 /// The group id equals the process id, and the system can reuse that id once the process is reaped. So signals are only sent before
-/// reaping. First a pidfd detects the exit without reaping the process. Then the group is killed, and finally the process is reaped.
+/// reaping. First `waitid` detects the exit without reaping the process. Then the group is killed, and finally the process is reaped.
 pub(super) struct ProcessGroup {
     child: Child,
-    group: Pid,
-    /// A pidfd that becomes readable when the process exits. If the kernel does not support pidfds, this field is `None`, and the exit is
-    /// detected by reaping the process.
-    ended: Option<AsyncFd<OwnedFd>>,
-    reaped: bool,
+    child_ended: unix::Signal,
 }
 
 impl ProcessGroup {
@@ -28,51 +22,30 @@ impl ProcessGroup {
     /// # Errors
     /// The system could not start the process.
     pub(super) fn spawn(command: &mut Command) -> io::Result<Self> {
-        let mut child = command.kill_on_drop(true).spawn()?;
-        let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        let Some(group) = pid else {
-            // Unreachable in practice: a child keeps its id until it is reaped.
-            let _ = child.start_kill();
-            return Err(io::Error::other("the new process has no number"));
-        };
-        let ended = pidfd_open(group, PidfdFlags::NONBLOCK)
-            .or_else(|_| pidfd_open(group, PidfdFlags::empty()))
-            .map_err(io::Error::from)
-            .and_then(watch_readable);
-        if let Err(e) = &ended {
-            tracing::debug!(error = %e, "no pidfd; the end of a process is seen by reaping it");
-        }
-        Ok(Self { child, group, ended: ended.ok(), reaped: false })
+        let child_ended = unix::signal(SignalKind::child())?;
+        Ok(Self { child: command.kill_on_drop(true).spawn()?, child_ended })
+    }
+
+    /// Returns the id of the process and its group, until the process is reaped.
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.child.id()?.cast_signed())
     }
 
     /// Waits until the process has ended. Cancel-safe.
     pub(super) async fn wait_for_exit(&mut self) {
-        match &self.ended {
-            Some(fd) => {
-                if let Err(e) = fd.readable().await {
-                    tracing::warn!(error = %e, "the end of a process cannot be watched; waiting by reaping");
-                    self.ended = None;
-                    self.reap_quietly().await;
-                }
-            }
-            None => self.reap_quietly().await,
+        let Some(pid) = self.pid() else { return };
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        while waitid(WaitId::Pid(pid), options).is_ok_and(|status| status.is_none()) {
+            self.child_ended.recv().await;
         }
-    }
-
-    async fn reap_quietly(&mut self) {
-        // Discard the exit status here. `Child` caches it, and `reap` reads it later.
-        let _ = self.child.wait().await;
-        self.reaped = true;
     }
 
     /// Signals the process group. An empty group is not an error.
     pub(super) fn signal(&self, signal: Signal) {
-        if self.reaped {
-            return;
-        }
-        match kill_process_group(self.group, signal) {
+        let Some(group) = self.pid() else { return };
+        match kill_process_group(group, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => {}
-            Err(e) => tracing::warn!(group = self.group.as_raw_pid(), ?signal, error = %e, "signal was not sent"),
+            Err(e) => tracing::warn!(group = group.as_raw_pid(), ?signal, error = %e, "signal was not sent"),
         }
     }
 
@@ -82,18 +55,8 @@ impl ProcessGroup {
     /// Fails if other code has already reaped the process.
     pub(super) async fn reap(mut self) -> io::Result<ExitStatus> {
         self.signal(Signal::KILL);
-        let status = self.child.wait().await;
-        self.reaped = true;
-        status
+        self.child.wait().await
     }
-}
-
-#[expect(
-    deprecated,
-    reason = "its successor is unsafe: the caller must own the descriptor, which an `OwnedFd` does by its type"
-)]
-fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
 impl Drop for ProcessGroup {

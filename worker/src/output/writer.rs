@@ -150,11 +150,6 @@ impl OutputWriter {
         if let Some(mut mask) = self.mask.take() {
             self.write_masked(&mask.finish()).await;
         }
-        if let Some((mut file, _)) = self.file.take()
-            && let Err(e) = file.flush().await
-        {
-            tracing::warn!(run = %self.id.run, attempt = self.id.attempt, error = %e, "the end of the output cannot be written");
-        }
         std::mem::take(&mut self.tail).into_bytes()
     }
 

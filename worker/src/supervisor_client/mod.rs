@@ -90,10 +90,7 @@ struct Supervisor {
 
 /// Permission to start one process, held until that process has started. The number of permits is limited, because hundreds of simultaneous
 /// starts would slow each other down until all had missed their start deadline.
-#[derive(Debug)]
-pub(super) struct StartPermit {
-    _permit: Option<OwnedSemaphorePermit>,
-}
+type StartPermit = Option<OwnedSemaphorePermit>;
 
 /// The stages of a worker shutdown that leaves commands and containers running.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -145,10 +142,8 @@ impl SupervisorManager {
 
     /// Waits for permission to start a process. Callers are served in order.
     pub(super) async fn acquire_start_permit(&self) -> StartPermit {
-        StartPermit {
-            // Cannot fail: the semaphore is never closed.
-            _permit: self.0.start_permits.clone().acquire_owned().await.ok(),
-        }
+        // Cannot fail: the semaphore is never closed.
+        self.0.start_permits.clone().acquire_owned().await.ok()
     }
 
     /// Whether another command would have to wait for its [permit](Self::acquire_start_permit).

@@ -26,7 +26,7 @@ fn open_sibling_program() -> Option<File> {
     match File::open(&path) {
         Ok(file) => Some(file),
         Err(e) => {
-            tracing::info!(path = %path.display(), error = %e, "no program for supervisors; this one does it, which makes commands dearer");
+            tracing::info!(path = %path.display(), error = %e, "supervisor program not found; commands start more slowly without it");
             None
         }
     }

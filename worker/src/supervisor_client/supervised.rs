@@ -73,7 +73,7 @@ pub(crate) struct SupervisedProcess {
     renewals: Option<watch::Receiver<Option<Lease>>>,
     leaf: Option<RunCgroup>,
     /// The start permit, held until the process has started or failed to start.
-    permit: Option<StartPermit>,
+    permit: StartPermit,
     main: Option<Pid>,
     /// Messages for the supervisor. The worker holds them back until the process has started, and sends only the process description before
     /// that. So if the supervisor dies with unread bytes in its socket, the worker knows that the description was not fully read and the
@@ -106,7 +106,7 @@ impl SupervisedProcess {
             inbox: Vec::new(),
             renewals,
             leaf,
-            permit: Some(permit),
+            permit,
             main: None,
             orders: String::new(),
             end: None,
@@ -237,7 +237,7 @@ impl SupervisedProcess {
             self.handle_message(String::from_utf8_lossy(&line).trim());
         }
         if self.inbox.len() > MESSAGE_BUFFER_BYTES_MAX {
-            tracing::warn!("a supervisor talks nonsense and is not listened to any more");
+            tracing::warn!("message from a supervisor is too long; closing the connection");
             self.closed = true;
         }
     }

@@ -141,6 +141,15 @@ async fn body_is_the_result_only_if_it_is_kept_and_fits() {
 }
 
 #[tokio::test]
+async fn empty_body_has_a_length_if_the_method_expects_a_body() {
+    for (method, has_length) in [("POST", true), ("PUT", true), ("PATCH", true), ("GET", false)] {
+        let (url, served) = server(EMPTY_RESPONSE).await;
+        run(HttpAction { method: method.into(), ..get(&url) }).await;
+        assert_eq!(served.await.unwrap().contains("content-length: 0"), has_length, "{method}");
+    }
+}
+
+#[tokio::test]
 async fn request_matches_action_and_has_idempotency_key() {
     let (url, served) = server(EMPTY_RESPONSE).await;
     let headers = [("X-A", "1"), ("X-A", "2"), ("Content-Type", "text/plain")];

@@ -64,13 +64,6 @@ impl SecretRedactor {
         self.drain_redacted(self.held.len())
     }
 
-    /// Masks the secrets in a complete string.
-    pub fn redact_text(mut self, text: &str) -> String {
-        let mut shown = self.redact_chunk(text.as_bytes());
-        shown.extend(self.finish());
-        String::from_utf8_lossy(&shown).into_owned()
-    }
-
     /// Masks the secrets in `bytes` as an independent input. The call does not affect the stream of chunks that this redactor is
     /// processing.
     pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
@@ -462,6 +455,6 @@ mod tests {
         assert_eq!(mask.redact_chunk(b"Password: "), b"Password: ");
         assert_eq!(mask.redact_chunk(b"x012"), b"x");
         assert_eq!(mask.redact_chunk(b"x"), b"012x");
-        assert_eq!(mask.redact_text("key 0123456789 is wrong"), "key *** is wrong");
+        assert_eq!(mask.redact_other(b"key 0123456789 is wrong"), b"key *** is wrong");
     }
 }

@@ -30,6 +30,7 @@ pub(super) fn credentials(image: &str) -> Option<DockerCredentials> {
 fn find_login(config: &str, image: &str) -> Option<DockerCredentials> {
     let config: Config = serde_json::from_str(config).ok()?;
     let registry = match image.split_once('/') {
+        Some((host @ ("docker.io" | "index.docker.io"), _)) if !config.auths.contains_key(host) => DOCKER_HUB,
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
         _ => DOCKER_HUB,
     };
@@ -58,6 +59,7 @@ mod tests {
         let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
         assert_eq!(name("ghcr.io/acme/backup:1.4"), pair("ann", "a:b"));
         assert_eq!(name("alpine"), pair("bob", "c"));
+        assert_eq!(name("docker.io/acme/backup"), pair("bob", "c"));
         assert_eq!(name("x.io/a"), None);
         assert_eq!(name("y.io/a"), None);
         assert!(find_login("{", "alpine").is_none());
