@@ -86,7 +86,7 @@ impl Record {
 }
 
 /// The state that a worker reads from its journal at startup.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RecoveredState {
     /// The latest journal record for each attempt whose end the leader has not recorded yet.
     pub open: Vec<Record>,
@@ -101,18 +101,4 @@ pub struct RecoveredState {
     pub followed: BTreeMap<AttemptToken, Option<Duration>>,
     /// The latest [`Record::Occurrence`] of each task.
     pub occurrences: BTreeMap<TaskId, Timestamp>,
-}
-
-impl RecoveredState {
-    /// Returns the contents of a new journal.
-    pub fn empty() -> Self {
-        Self {
-            open: Vec::new(),
-            settled: BTreeSet::new(),
-            forgotten: None,
-            at: Timestamp::EPOCH,
-            followed: BTreeMap::new(),
-            occurrences: BTreeMap::new(),
-        }
-    }
 }

@@ -6,7 +6,7 @@
 use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
-use crate::logs::{LogStream, LogsQuery};
+use crate::logs::{self, LogStream, LogsQuery};
 use crate::request::{Page, Submission, WaitOutcome, caller_request_key, generate_request_key};
 use bytes::Bytes;
 use prost::Message as _;
@@ -223,7 +223,7 @@ impl Client {
 
     /// Reads the output of a run, and follows it if requested. After a change of leader, the stream continues where it was.
     pub fn logs(&self, of: LogsQuery) -> LogStream {
-        LogStream::new(self.caller.clone(), of)
+        logs::open_stream(self.caller.clone(), of)
     }
 
     /// Waits until a task has ended, or until `timeout` has passed.
@@ -253,7 +253,7 @@ impl Client {
             let began = Instant::now();
             let reply = self.call_within(limits, request).await?;
             if reply.ended || until.is_some_and(|until| Instant::now() >= until) {
-                return Ok(WaitOutcome { ended: reply.ended, task: reply.task, run: reply.run });
+                return Ok(reply);
             }
             // Sleep after an early reply, to avoid a busy loop. A node replies early if it is stopping or has lost leadership.
             if began.elapsed() < poll / 2 {

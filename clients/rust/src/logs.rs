@@ -6,14 +6,11 @@
 use crate::call::{CallLimits, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
-use futures::Stream;
 use futures::stream::{BoxStream, StreamExt as _};
 use sched_core::ids::RunId;
 use sched_proto::convert::{failure_from_status, is_retryable, to_wire};
 use sched_proto::v1;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use tonic::Streaming;
 
 /// Maximum number of consecutive reconnects without receiving any output.
@@ -42,23 +39,7 @@ impl LogsQuery {
 }
 
 /// Chunks of output, in order. Ends after the first error.
-pub struct LogStream {
-    chunks: BoxStream<'static, Result<v1::LogsChunk, ClientError>>,
-}
-
-impl std::fmt::Debug for LogStream {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LogStream").finish_non_exhaustive()
-    }
-}
-
-impl Stream for LogStream {
-    type Item = Result<v1::LogsChunk, ClientError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.chunks.poll_next_unpin(cx)
-    }
-}
+pub type LogStream = BoxStream<'static, Result<v1::LogsChunk, ClientError>>;
 
 /// Position of a reader.
 struct Reader {
@@ -70,23 +51,21 @@ struct Reader {
     done: bool,
 }
 
-impl LogStream {
-    pub(crate) fn new(caller: Arc<RetryingCaller>, of: LogsQuery) -> Self {
-        let request = v1::LogsRequest {
-            run: Some(to_wire::run_id(of.run)),
-            attempt: of.attempt.unwrap_or(0),
-            offset: of.offset,
-            follow: of.follow,
-            tail: of.tail,
-        };
-        let reader = Reader { caller, request, open: None, breaks: 0, done: false };
-        let chunks = futures::stream::unfold(reader, |mut reader| async move {
-            let chunk = reader.next_chunk().await.transpose()?;
-            reader.done |= chunk.is_err();
-            Some((chunk, reader))
-        });
-        Self { chunks: chunks.boxed() }
-    }
+pub(crate) fn open_stream(caller: Arc<RetryingCaller>, of: LogsQuery) -> LogStream {
+    let request = v1::LogsRequest {
+        run: Some(to_wire::run_id(of.run)),
+        attempt: of.attempt.unwrap_or(0),
+        offset: of.offset,
+        follow: of.follow,
+        tail: of.tail,
+    };
+    let reader = Reader { caller, request, open: None, breaks: 0, done: false };
+    let chunks = futures::stream::unfold(reader, |mut reader| async move {
+        let chunk = reader.next_chunk().await.transpose()?;
+        reader.done |= chunk.is_err();
+        Some((chunk, reader))
+    });
+    chunks.boxed()
 }
 
 impl Reader {

@@ -98,15 +98,7 @@ pub struct Page {
 }
 
 /// Result of a wait.
-#[derive(Clone, PartialEq, Debug)]
-pub struct WaitOutcome {
-    /// Whether the task or run ended before the timeout.
-    pub ended: bool,
-    /// The current state of the task, if the caller waited for a task.
-    pub task: Option<v1::Task>,
-    /// The current state of the awaited run, or of the newest run of the awaited task.
-    pub run: Option<v1::Run>,
-}
+pub type WaitOutcome = v1::WaitReply;
 
 /// Generates a request key for one call and its retries. The key stays valid long enough even if the client's clock is wrong by some
 /// minutes.

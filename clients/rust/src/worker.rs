@@ -242,7 +242,7 @@ impl Worker {
         let handler: Handler = Arc::new(move |job| handler(job).map(IntoHandlerResult::into_handler_result).boxed());
         let mut handlers = HandlerHost::new(handler, identity.queues.clone(), grace, shutdown_timeout, leave.boxed());
         let clock = WorkerClock::system();
-        let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::empty(), clock.time_since_boot());
+        let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::default(), clock.time_since_boot());
         engine.handle(Event::Nodes(endpoints), clock.time_since_boot());
         driver::run_worker_loop(engine, &clock, &GrpcDialer::new(credentials), &mut handlers).await;
         Ok(())

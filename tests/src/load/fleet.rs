@@ -147,7 +147,7 @@ impl Machine {
         };
         let clock = self.clock.clone();
         let mut engine =
-            Engine::new(identity, self.journal.journal(), RecoveredState::empty(), clock.time_since_boot());
+            Engine::new(identity, self.journal.journal(), RecoveredState::default(), clock.time_since_boot());
         engine.handle(Event::Nodes(nodes), clock.time_since_boot());
         run_worker_loop(engine, &clock, &dialer, &mut self).await;
     }

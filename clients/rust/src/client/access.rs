@@ -1,4 +1,4 @@
-//! Calls about access: tokens, rules of namespaces, secrets, cluster keys and the audit log.
+//! Calls about access: tokens, rules of namespaces, secrets and the audit log.
 
 use super::Client;
 use crate::call::CallLimits;

@@ -1,4 +1,4 @@
-//! Calls that change a task's definition, its history, and the cluster's settings.
+//! Calls that change a task's definition or the cluster's settings.
 
 use super::Client;
 use crate::error::ClientError;

@@ -1,4 +1,4 @@
-//! Backups and upgrades.
+//! Backups.
 
 use super::Client;
 use crate::call::describe_status;

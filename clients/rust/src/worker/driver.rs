@@ -226,32 +226,27 @@ impl Stream {
 
     /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Event {
+        self.advance().await.unwrap_or_else(|reason| {
+            *self = Stream::Idle;
+            Event::Disconnected(reason)
+        })
+    }
+
+    async fn advance(&mut self) -> Result<Event, String> {
         loop {
             match self {
                 Stream::Idle | Stream::Connected(_) => return pending().await,
-                Stream::Dialing(connection) => match connection.await {
-                    Ok(connection) => {
-                        *self = Stream::Connected(connection);
-                        return Event::Connected;
-                    }
-                    Err(reason) => return self.end(reason),
-                },
-                Stream::Opening(link) => match link.await {
-                    Ok(link) => *self = Stream::Open(link),
-                    Err(reason) => return self.end(reason),
-                },
-                Stream::Open(link) => match link.rx.next().await {
-                    Some(Ok(message)) => return Event::Message(Box::new(message)),
-                    Some(Err(reason)) => return self.end(reason),
-                    None => return self.end("the leader ended the stream".to_owned()),
-                },
+                Stream::Dialing(connection) => {
+                    *self = Stream::Connected(connection.await?);
+                    return Ok(Event::Connected);
+                }
+                Stream::Opening(link) => *self = Stream::Open(link.await?),
+                Stream::Open(link) => {
+                    let message = link.rx.next().await.ok_or("the leader ended the stream")?;
+                    return Ok(Event::Message(Box::new(message?)));
+                }
             }
         }
-    }
-
-    fn end(&mut self, reason: String) -> Event {
-        *self = Stream::Idle;
-        Event::Disconnected(reason)
     }
 
     fn sender(&self) -> Option<&mpsc::Sender<pb::FromWorker>> {

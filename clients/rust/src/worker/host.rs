@@ -6,7 +6,7 @@ use super::job::{AttemptOutput, Job, JobInfo, PendingProgress};
 use super::memory::MemoryJournal;
 use super::stop::StopRequester;
 use crate::clock;
-use futures::future::{BoxFuture, FutureExt as _, ready};
+use futures::future::{BoxFuture, Fuse, FutureExt as _, ready};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
 use sched_engine::{EngineCommand, Event, JournalInfo};
@@ -39,8 +39,7 @@ pub(super) struct HandlerHost {
     grace: Duration,
     shutdown_timeout: Duration,
     /// Completes when the worker should shut down.
-    leave: BoxFuture<'static, ()>,
-    is_leaving: bool,
+    leave: Fuse<BoxFuture<'static, ()>>,
     journal: MemoryJournal,
     tasks: JoinSet<(AttemptToken, RunResult)>,
     running: BTreeMap<AttemptToken, StartedAttempt>,
@@ -63,8 +62,7 @@ impl HandlerHost {
             queues,
             grace,
             shutdown_timeout,
-            leave,
-            is_leaving: false,
+            leave: leave.fuse(),
             journal: MemoryJournal::new(),
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
@@ -164,10 +162,7 @@ impl WorkerHost for HandlerHost {
                 self.progress_due = true;
                 Event::Tick
             }
-            () = &mut self.leave, if !self.is_leaving => {
-                self.is_leaving = true;
-                Event::Leave(self.shutdown_timeout)
-            }
+            () = &mut self.leave => Event::Leave(self.shutdown_timeout),
         }
     }
 

@@ -345,12 +345,8 @@ impl AttemptOutput {
                 return pb::OutputChunk {
                     request: request.request,
                     status: pb::OutputStatus::Ok.into(),
-                    offset: chunk.offset,
-                    data: chunk.data,
-                    next_offset: chunk.next_offset,
-                    end: chunk.end,
                     attempt_number,
-                    ..Default::default()
+                    ..chunk
                 };
             }
             written.set(self.written.notified());

@@ -1,6 +1,7 @@
 //! A bounded buffer for an attempt's output. It keeps the newest bytes, and tracks their offset in the whole output.
 
 use bytes::Bytes;
+use sched_proto::worker::OutputChunk;
 
 /// Maximum number of output bytes that are kept for a running attempt.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
@@ -14,16 +15,6 @@ pub(super) struct OutputBuffer {
     dropped: u64,
     kept: Vec<u8>,
     ended: bool,
-}
-
-/// A chunk of output.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct OutputSlice {
-    pub(super) offset: u64,
-    pub(super) data: Bytes,
-    pub(super) next_offset: u64,
-    /// Marks the end of the output.
-    pub(super) end: bool,
 }
 
 impl OutputBuffer {
@@ -52,17 +43,18 @@ impl OutputBuffer {
 
     /// Returns up to `limit` bytes of output, starting at `offset`. If the bytes at `offset` were already dropped, the result starts at the
     /// oldest byte that is still kept.
-    pub(super) fn read(&self, offset: u64, limit: usize) -> OutputSlice {
+    pub(super) fn read(&self, offset: u64, limit: usize) -> OutputChunk {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);
         // The offset lies within the buffer, so the cast cannot overflow.
         let from = (offset - self.dropped) as usize;
         let to = self.kept.len().min(from.saturating_add(limit));
-        OutputSlice {
+        OutputChunk {
             offset,
             data: Bytes::copy_from_slice(&self.kept[from..to]),
             next_offset: self.dropped + to as u64,
             end: self.ended && to == self.kept.len(),
+            ..OutputChunk::default()
         }
     }
 }

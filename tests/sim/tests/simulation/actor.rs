@@ -226,7 +226,7 @@ impl SimWorker {
 
     fn recover(&self) -> RecoveredState {
         if env().has_mutant(Mutant::JournalNotRead) {
-            return RecoveredState::empty();
+            return RecoveredState::default();
         }
         let mut recovered = self.disk.lock().book.to_recovered_state(self.wall_time());
         let processes = self.processes.lock();
