@@ -10,6 +10,7 @@
 //! task.
 
 use crate::action::Action;
+use crate::limits::check_count;
 use crate::pattern::compile_value_pattern;
 use bytes::Bytes;
 use sched_core::Rejection;
@@ -64,9 +65,7 @@ pub fn check_declarations(task: &TaskSpec) -> Result<(), Rejection> {
 fn check_declaration(field: &str, spec: &ParamSpec) -> Result<(), Rejection> {
     let invalid = |part: &str, problem: String| Rejection::invalid(format!("{field}.{part}"), problem);
     validate_text(&format!("{field}.help"), &spec.help)?;
-    if spec.choices.len() > CHOICES_MAX {
-        return Err(invalid("choices", format!("{} given, at most {CHOICES_MAX}", spec.choices.len())));
-    }
+    check_count(&format!("{field}.choices"), spec.choices.len(), CHOICES_MAX)?;
     for choice in &spec.choices {
         validate_name(&format!("{field}.choices"), choice)?;
     }

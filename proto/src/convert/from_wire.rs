@@ -9,7 +9,7 @@ use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::run::LostRunOutcome;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::validate::validate_name;
-use sched_core::task::{NextRun, ParamSpec, PolicySpec, TaskSpec, TaskState};
+use sched_core::task::{ParamSpec, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Rejection, Timestamp};
 
 /// Time zone that is used if a zone field is empty.
@@ -147,8 +147,8 @@ fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
 /// Fails if the namespace or the name is invalid.
 pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Rejection> {
     let namespace = text_or_default(namespace, DEFAULT_NAMESPACE);
-    sched_core::task::validate::validate_name("namespace", &namespace)?;
-    sched_core::task::validate::validate_name("name", &name)?;
+    validate_name("namespace", &namespace)?;
+    validate_name("name", &name)?;
     Ok((namespace, name))
 }
 
@@ -258,8 +258,8 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
         Some(By::Id(id)) => Ok(TaskRef::Id(TaskId(id))),
         Some(By::Named(named)) => {
             let namespace = text_or_default(named.namespace, DEFAULT_NAMESPACE);
-            sched_core::task::validate::validate_name("namespace", &namespace)?;
-            sched_core::task::validate::validate_name("task", &named.name)?;
+            validate_name("namespace", &namespace)?;
+            validate_name("task", &named.name)?;
             Ok(TaskRef::Name { namespace, name: named.name })
         }
         None => Err(missing_field("task", "an id or a name")),
@@ -290,7 +290,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
         }),
         Some(Key::Caller(caller)) => {
             let namespace = text_or_default(caller.namespace, DEFAULT_NAMESPACE);
-            sched_core::task::validate::validate_name("request.caller.namespace", &namespace)?;
+            validate_name("request.caller.namespace", &namespace)?;
             if caller.key.is_empty() || caller.key.len() > NAME_BYTES_MAX {
                 let size = caller.key.len();
                 let problem = format!("has {size} bytes, expected 1 to {NAME_BYTES_MAX}");
@@ -348,23 +348,5 @@ pub fn task_state(number: i32) -> Result<TaskState, Rejection> {
         v1::TaskState::Failed => TaskState::Failed,
         v1::TaskState::Finished => TaskState::Finished,
         v1::TaskState::Terminated => TaskState::Terminated,
-    })
-}
-
-/// Converts a task's next run time.
-///
-/// # Errors
-///
-/// Fails if the value is absent, or a timestamp is out of range.
-pub fn next_run(wire: Option<v1::NextRun>) -> Result<NextRun, Rejection> {
-    use v1::next_run::Next;
-    Ok(match wire.and_then(|next| next.next) {
-        Some(Next::AtUnixMs(at)) => NextRun::At(instant("next_run.at", at)?),
-        Some(Next::Never(_)) => NextRun::Never,
-        Some(Next::GaveUp(gave_up)) => NextRun::GaveUp {
-            retry_at: instant("next_run.retry_at", gave_up.retry_at_unix_ms)?,
-            searched_until: instant("next_run.searched_until", gave_up.searched_until_unix_ms)?,
-        },
-        None => return Err(missing_field("next_run", "an instant, never, or gave up")),
     })
 }

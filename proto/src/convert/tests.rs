@@ -9,7 +9,7 @@ use sched_core::calendar::{CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::run::LostRunOutcome;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
-use sched_core::task::{NextRun, POLICIES, Policy, PolicySpec, TaskSpec};
+use sched_core::task::{POLICIES, Policy, PolicySpec, TaskSpec};
 use std::collections::BTreeMap;
 
 mod refusals;
@@ -215,13 +215,6 @@ fn names_keys_and_states_round_trip() {
         [client_key(u128::MAX - 7), client_key(1 << 64), RequestKey::Caller { namespace: "n".into(), key: "k".into() }];
     for key in keys {
         assert_eq!(from_wire::request_key(Some(to_wire::request_key(&key))), Ok(key));
-    }
-    for next in [
-        NextRun::At(ACCEPTED_AT),
-        NextRun::Never,
-        NextRun::GaveUp { retry_at: ACCEPTED_AT, searched_until: Timestamp::EPOCH },
-    ] {
-        assert_eq!(from_wire::next_run(Some(to_wire::next_run(next))), Ok(next));
     }
     use sched_core::task::TaskState::*;
     for state in [Spooled, Queued, Running, Failed, Finished, Terminated] {

@@ -156,8 +156,8 @@ pub fn attempt_from_wire(attempt: Option<&pb::Attempt>) -> Result<(RunId, Attemp
     Ok((run_id_from_wire(attempt.run)?, AttemptToken { index: token.index, position: token.position }))
 }
 
-/// Builds the `Run` message that a leader would send for `job`, for use in worker tests. An invalid action is encoded as empty bytes, which
-/// the worker rejects.
+/// Builds the `Run` message that a leader would send for `job`. An invalid action is encoded as empty bytes, which the worker
+/// rejects.
 pub fn job_to_wire(job: &Job) -> pb::Run {
     pb::Run {
         attempt: Some(attempt_to_wire(job.run, job.token)),
@@ -225,7 +225,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         attempt_number: run.attempt_number,
         action: Action::decode(&run.action).map_err(|_| WireError::Action)?,
         time_limit: run.time_limit_ms.map(Duration::from_millis),
-        params: run.params.into_iter().map(|p| (p.key, p.value)).collect(),
+        params: super::from_wire::trigger_params(run.params),
         inputs: run.inputs.into_iter().collect(),
         follows: run.follows.map(|id| RunId::new(TaskId(id.task), id.number)),
         delivery: match decode_enum::<pb::Delivery>("delivery", run.delivery)? {
