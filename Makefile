@@ -84,8 +84,8 @@ soak: setup ## run a cluster under kills and frequent snapshots, and report what
 mixed: build ## run nodes of the last release and of this checkout in one cluster
 	@PROFILE=dev scripts/mixed.sh
 
-package: setup ## build a Debian package, an archive and a container image from release binaries, in target/packages
-	@scripts/setup.sh package
+package: setup ## build a Debian package, an archive, a container image, wheels and an npm archive, in target/packages
+	@scripts/setup.sh package client
 	$(RELEASE)
 	scripts/package.sh
 

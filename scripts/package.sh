@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Builds what users install, for this machine's architecture.
 #
-#   FORMS="deb tar"             Debian package and its symbols, archive for other distributions; by default also `image`, if docker runs.
+#   FORMS="deb tar"             Debian package and its symbols, archive for other distributions. By default also `wheel` (the programs, for
+#                               pip), `python` and `npm` (the libraries), and `image` if docker runs.
 #                               `sbom` lists the crates in each program, in CycloneDX format
 #   TARGET_DIR=target/release   folder of the programs (`make package` builds them)
 #   OUT=target/packages         folder for the results
@@ -16,6 +17,7 @@ TARGET_DIR=$(realpath "${TARGET_DIR:-target/release}")
 mkdir -p "${OUT:-target/packages}"
 OUT=$(realpath "${OUT:-target/packages}")
 RELEASE=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
+PYTHON=.tools/python/bin/python
 IMAGE=${IMAGE:-sched:$RELEASE}
 
 die() { echo "package: $*" >&2; exit 1; }
@@ -80,6 +82,28 @@ archive() {
     tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner -czf "$OUT/$name.tar.gz" "$name"
 }
 
+# The tag keeps pip from installing the programs on a system whose C library is older than this machine's.
+wheel() {
+    local name=$work/wheel/sched_programs-$RELEASE glibc
+    glibc=$(getconf GNU_LIBC_VERSION | cut -d' ' -f2)
+    install -sDt "$name.data/scripts" "${PROGRAMS[@]/#/$TARGET_DIR/}"
+    install -m 644 -Dt "$name.dist-info/licenses" LICENSE
+    cat >"$name.dist-info/METADATA" <<END
+Metadata-Version: 2.4
+Name: sched-programs
+Version: $RELEASE
+Summary: The programs of the sched replicated task scheduler
+License-Expression: Apache-2.0
+License-File: LICENSE
+END
+    cat >"$name.dist-info/WHEEL" <<END
+Wheel-Version: 1.0
+Root-Is-Purelib: false
+Tag: py3-none-manylinux_${glibc/./_}_$(uname -m)
+END
+    $PYTHON -m wheel pack --dest-dir "$OUT" "$work/wheel" >/dev/null
+}
+
 # cargo-cyclonedx writes a file for each program of the workspace, beside its manifest.
 sbom() {
     local program found
@@ -92,16 +116,19 @@ sbom() {
 }
 
 if [ -z "${FORMS:-}" ]; then
-    FORMS='deb tar image'
-    docker version >/dev/null 2>&1 || { FORMS='deb tar'; echo "package: docker is not running, so there is no container image" >&2; }
+    FORMS='deb tar wheel python npm'
+    if docker version >/dev/null 2>&1; then FORMS+=' image'; else echo "package: docker is not running, so there is no container image" >&2; fi
 fi
 for form in $FORMS; do
     case $form in
         deb) deb ;;
         tar) archive ;;
+        wheel) wheel ;;
+        python) $PYTHON -m build --quiet --no-isolation --outdir "$OUT" clients/python ;;
+        npm) (cd clients/typescript && npm pack --silent --pack-destination "$OUT" >/dev/null) ;;
         image) IMAGE=$IMAGE TARGET_DIR=$TARGET_DIR deploy/image.sh ;;
         sbom) sbom ;;
-        *) die "unknown form '$form': expected deb, tar, image or sbom" ;;
+        *) die "unknown form '$form': expected deb, tar, wheel, python, npm, image or sbom" ;;
     esac
 done
 find "$OUT" -maxdepth 1 -type f -printf 'package: %p, %s bytes\n' >&2

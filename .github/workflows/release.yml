@@ -35,7 +35,7 @@ jobs:
       # In the oldest supported Debian, because programs need at least the C library that they were built with.
       - name: Build
         run: |
-          docker run --rm --volume "$PWD:/src" --workdir /src --env FORMS="deb tar sbom" rust:1-bookworm \
+          docker run --rm --volume "$PWD:/src" --workdir /src --env FORMS="deb tar wheel sbom" rust:1-bookworm \
             sh -c 'scripts/setup.sh sbom && make package'
       - name: Install the package on a new Debian, and run a task
         run: |

@@ -31,13 +31,19 @@ def run(*command: object, cwd: Path = PACKAGE, env: dict[str, str] | None = None
 def test_the_first_job_runs_from_an_empty_folder_without_a_compiler(tmp_path: Path, version: str, form: str) -> None:
     run(sys.executable, "-m", "build", "--no-isolation", f"--{form}", "--outdir", tmp_path / "dist")
     run((TOOLS / f"python/wheels/{version}/python").resolve(), "-m", "venv", tmp_path / "venv")
+    path = f"{tmp_path}/venv/bin"
+    if form == "wheel":
+        run(REPOSITORY / "scripts/package.sh", env=os.environ | {"FORMS": "wheel", "TARGET_DIR": str(BINARIES), "OUT": str(tmp_path)})
+        run(f"{path}/pip", "install", "--no-index", *tmp_path.glob("*.whl"))
+    else:
+        path += f":{BINARIES}"
     code, commands = blocks("python")[0], blocks("sh")[0]
     assert len(code.splitlines()) <= 10 and len(commands.splitlines()) == 2
     (folder := tmp_path / "empty").mkdir()
     (folder / "jobs.py").write_text(code)
     # The oldest Python gets the oldest Pydantic.
     pip = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": f"{tmp_path}/dist {TOOLS}/python/wheels/{version}", "PIP_NO_CACHE_DIR": "1"}
-    printed = run("/bin/sh", "-ec", commands, cwd=folder, env={"PATH": f"{tmp_path}/venv/bin:{BINARIES}", **pip})
+    printed = run("/bin/sh", "-ec", commands, cwd=folder, env={"PATH": path, **pip})
     assert printed.endswith("\n5\n")
     for file in ("sched_client/py.typed", "sched_client-*/licenses/LICENSE"):
         assert list(tmp_path.glob(f"venv/lib/*/site-packages/{file}"))
