@@ -5,9 +5,11 @@ their values at once. So code outside of steps runs in each attempt.
 import functools
 import inspect
 import json
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any, TypeVar, get_type_hints
 
 from .context import Snooze, StepFailed, StepTimeout, cause_of, current, describe_error, may_retry, unwrap_decision
@@ -96,6 +98,22 @@ async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
         return await offload(lambda: step.gather(calls))
 
 
+def _return_hint(function: Any) -> Any:
+    """Evaluates no other hint, because the types of the parameters may be imported only under ``TYPE_CHECKING``."""
+    function = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
+    if not hasattr(function, "__globals__"):
+        return Any
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        annotations = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+    else:
+        annotations = function.__annotations__
+    hints = {"return": annotations.get("return", Any)}
+    stub = SimpleNamespace(__annotations__=hints, __type_params__=getattr(function, "__type_params__", ()))
+    return get_type_hints(stub, function.__globals__, include_extras=True)["return"]
+
+
 class _Step:
     """One use of a step. Coroutines call the methods that make requests in a thread."""
 
@@ -111,9 +129,7 @@ class _Step:
 
     def find(self, function: Any) -> Any:
         """Returns the step if it is closed. Reads the return hint first, so that a wrong one is noticed before the function has effects."""
-        function = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
-        hints = get_type_hints(function, include_extras=True) if inspect.isroutine(function) else {}
-        self.codec, self.stored = codec_of(hints.get("return", Any)), self.replay.find(self.name)
+        self.codec, self.stored = codec_of(_return_hint(function)), self.replay.find(self.name)
         return self.stored
 
     @contextmanager

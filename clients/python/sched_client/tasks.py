@@ -128,15 +128,6 @@ class SamplePeriodicTask(PeriodicTask):
         super().__init__(frequency, {"sample": "ok"}, **options)
 
 
-def _mail(fromAddr: str | None, toAddr: str | Sequence[str], subject: str, text: str, cc: Iterable[str]) -> dict[str, Any]:
-    mail: dict[str, Any] = {"to": [toAddr] if isinstance(toAddr, str) else list(toAddr), "subject": subject, "text": text}
-    if fromAddr is not None:
-        mail["from"] = fromAddr
-    if cc:
-        mail["cc"] = list(cc)
-    return {"mail": mail}
-
-
 class SendMailTask(OneShotTask):
     """Sends a mail through the mail relay that is configured on the nodes. The mail is sent at ``start``, or at once if ``start`` is
     omitted.
@@ -153,7 +144,12 @@ class SendMailTask(OneShotTask):
         text: str = "",
         **options: Any,
     ) -> None:
-        super().__init__(start, _mail(fromAddr, toAddr, subject, text, ccAddr), **options)
+        mail = {"to": _to_list(toAddr), "subject": subject, "text": text}
+        if fromAddr is not None:
+            mail["from"] = fromAddr
+        if ccAddr:
+            mail["cc"] = _to_list(ccAddr)
+        super().__init__(start, {"mail": mail}, **options)
 
 
 class AlarmTask(SendMailTask):
@@ -231,7 +227,11 @@ def _rule_text(frequency: Any, options: Mapping[str, Any]) -> tuple[str, Instant
 
 
 def _list(value: Any, text: Callable[[Any], str]) -> str:
-    return ",".join(text(item) for item in (value if isinstance(value, (list, tuple, set)) else [value]))
+    return ",".join(map(text, _to_list(value)))
+
+
+def _to_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, Iterable) and not isinstance(value, str) else [value]
 
 
 def _weekday(value: Any) -> str:

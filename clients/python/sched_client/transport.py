@@ -36,8 +36,7 @@ PAUSE_MIN, PAUSE_MAX = 0.05, 0.5
 AVOID_SECONDS = 30.0
 #: Maximum number of idle connections per node. This is enough for the threads of a web server.
 IDLE_MAX = 32
-#: Lifetime of an idempotency key. Nodes accept up to ten minutes. Using half of that tolerates a client clock that is either ahead or
-#: behind.
+#: Lifetime of an idempotency key. It is long enough even if the client's clock is wrong by some minutes.
 KEY_LIFETIME_MS = 5 * 60 * 1000
 #: Parameters of the token bucket that limits retries: its capacity, the tokens added per second, and the tokens added per successful
 #: request. Each round of retries over all nodes costs one token.

@@ -22,11 +22,16 @@ AT = datetime(2027, 3, 1, 9, tzinfo=UTC)
         (rrule.WEEKLY, {"interval": 2, "byweekday": (rrule.MO, rrule.FR(-1))}, "FREQ=WEEKLY;INTERVAL=2;BYDAY=MO,-1FR"),
         ("daily", {"byhour": 9, "count": 3}, "FREQ=DAILY;BYHOUR=9;COUNT=3"),
         (rrule.YEARLY, {"byeaster": 0, "until": AT}, "FREQ=YEARLY;BYEASTER=0;UNTIL=20270301T090000Z"),
+        (rrule.DAILY, {"byhour": range(9, 12)}, "FREQ=DAILY;BYHOUR=9,10,11"),
         ("FREQ=HOURLY;BYMINUTE=5", {}, "FREQ=HOURLY;BYMINUTE=5"),
     ],
 )
 def test_rules_are_dateutils(frequency: object, options: dict, expected: str) -> None:
     assert SamplePeriodicTask(frequency, **options).schedule == {"rrule": [expected]}
+
+
+def test_a_single_cc_address_stays_whole() -> None:
+    assert tasks.SendMailTask(toAddr="b@x.org", ccAddr="c@x.org", subject="s").action["mail"]["cc"] == ["c@x.org"]
 
 
 def test_task_classes_are_accepted_with_their_values(cluster: Cluster) -> None:

@@ -97,3 +97,17 @@ def test_a_captured_call_fails_for_a_repeated_name() -> None:
     job = (app := App("shop")).job(name="twice")(lambda: [steps.sleep("pause", "1d") for _ in range(2)])
     with testing.capture(app, inline=True), pytest.raises(GiveUp, match="used twice"):
         job.enqueue()
+
+
+def test_a_step_needs_only_the_return_hint_of_its_function() -> None:
+    def find_expiry(card: "Card") -> "date":  # noqa: F821
+        return DAY
+
+    assert steps.run("expiry", find_expiry, None) == DAY
+
+
+def test_a_step_does_not_evaluate_the_deferred_hints_of_parameters() -> None:
+    def find_expiry(card: Card) -> date:  # noqa: F821
+        return DAY
+
+    assert steps.run("expiry", find_expiry, None) == DAY

@@ -24,12 +24,13 @@ export type RunOptions = Partial<Pick<Context, "run" | "headers" | "tryNumber" |
 /** Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a cluster. Throws what the handler throws. */
 export async function runJob<Args, Result>(job: Job<Args, Result>, args: NoInfer<Args>, options: RunOptions = {}): Promise<Result> {
   const call = new FakeCall(options.run ?? "1:1", job, await job.encodeArgs(args), {}, options.headers);
-  return (await call.runAttempt(options)) as Result;
+  await call.runAttempt(options);
+  return (await call.decodeResult()) as Result;
 }
 
 class FakeCall implements Handle<unknown> {
   state: Status["state"] = "PENDING";
-  #result: Promise<unknown> | undefined;
+  #ended: Promise<void> | undefined;
   #resultJson: string | undefined;
   #tryNumber = 1;
   readonly #steps: object[] = [];
@@ -44,7 +45,11 @@ class FakeCall implements Handle<unknown> {
   ) {}
 
   result(): Promise<unknown> {
-    return (this.#result ??= this.#run());
+    return this.runOnce().then(() => this.decodeResult());
+  }
+
+  runOnce(): Promise<void> {
+    return (this.#ended ??= this.#run());
   }
 
   get isWaiting(): boolean {
@@ -63,7 +68,7 @@ class FakeCall implements Handle<unknown> {
     if (!this.#answers.has(name)) this.#answers.set(name, JSON.stringify(value));
   }
 
-  async runAttempt(options: RunOptions): Promise<unknown> {
+  async runAttempt(options: RunOptions): Promise<void> {
     const { id: run, job, args, headers } = this;
     const { tryNumber = 1, attemptNumber = tryNumber, scheduledAt = new Date(), signal, progress = () => {} } = options;
     const numbers = { try_number: tryNumber, attempt_number: attemptNumber, scheduled_at_ms: scheduledAt.getTime() };
@@ -72,7 +77,10 @@ class FakeCall implements Handle<unknown> {
     if (signal) Object.defineProperty(context, "signal", { value: signal });
     this.#tryNumber = tryNumber;
     this.#resultJson = await job.execute(args && JSON.parse(args), context);
-    return job.decodeResult(JSON.parse(this.#resultJson ?? "null"));
+  }
+
+  decodeResult(): Promise<unknown> {
+    return this.job.decodeResult(JSON.parse(this.#resultJson ?? "null"));
   }
 
   /** Stands in for the node. No step stays open: time passes at once, and subtasks run here. */
@@ -83,7 +91,7 @@ class FakeCall implements Handle<unknown> {
     const subtasks = [];
     for (const [n, { job, options }] of prepared.entries()) {
       const call = new FakeCall(`${run}/${name}/${n}`, job, JSON.stringify(calls[n].args), options, calls[n].headers);
-      const error = await call.result().then(() => null, String);
+      const error = await call.runOnce().then(() => null, String);
       subtasks.push({ state: call.state.toLowerCase(), result: call.#resultJson, error });
     }
     const kind = calls ? "gather" : timeout ? "wait" : sleep ? "sleep" : "run";
@@ -99,14 +107,14 @@ class FakeCall implements Handle<unknown> {
     return this.#tryNumber < (this.options.tries ?? this.job.options.tries ?? 1);
   }
 
-  async #run(): Promise<unknown> {
+  async #run(): Promise<void> {
     if (!this.isWaiting) throw new JobCancelled(`${this.job.name} was cancelled`);
     for (let attemptNumber = 1; ; attemptNumber++, this.#tryNumber++) {
       try {
         this.state = "RUNNING";
-        const result = await this.runAttempt({ tryNumber: this.#tryNumber, attemptNumber });
+        await this.runAttempt({ tryNumber: this.#tryNumber, attemptNumber });
         this.state = "FINISHED";
-        return result;
+        return;
       } catch (cause) {
         this.state = "FAILED";
         if (cause instanceof Snooze) throw cause;
@@ -170,7 +178,7 @@ export function fakeQueue(app: App): FakeQueue {
       return waiting.map(({ args, options }) => ({ args: args && JSON.parse(args), ...options }));
     },
     async runAll() {
-      for (const call of calls) if (call.isWaiting && call.job.handler) await call.result();
+      for (const call of calls) if (call.isWaiting && call.job.handler) await call.runOnce();
     },
     schedules,
     restore,

@@ -117,3 +117,13 @@ test("a fake queue lists calls, and runs them with their tries and the calls tha
   await assert.rejects(cancelled.result(), JobCancelled);
   assert.deepEqual([await first.handle(kept.id).result(), seen, queue.enqueued(first)], ["1:3", ["a 1", "a 2"], []]);
 });
+
+test("a fake queue does not repeat a job whose result cannot be stored", async () => {
+  const app = new App("shop");
+  const queue = fakeQueue(app);
+  const tries = new Set();
+  const handle = await app.job("send", { tries: 3 }, (_, { tryNumber }) => tries.add(tryNumber)).enqueue();
+  await queue.runAll();
+  await assert.rejects(handle.result(), /^ResultNotStored: /);
+  assert.deepEqual([(await handle.status()).state, [...tries]], ["FINISHED", [1]]);
+});
