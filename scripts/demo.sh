@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Starts three nodes on this machine, runs tasks of several kinds, kills the leader and then a node under a running command, and shows the effect.
+# Starts three nodes on this machine, and runs tasks of several kinds. A job with steps continues while the leader and its worker are killed.
 #
 #   KEEP=1           keep the nodes running, and print how to reach and stop them
 #   TARGET_DIR=…     folder of schednode and schedcli (default: target/debug)
@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 BIN=$(realpath "${TARGET_DIR:-target/debug}")
 NODES=3
 # Number of one-shot tasks that become due around the loss of the leader, and the time between them.
-ONE_SHOTS=20
+ONE_SHOTS=10
 ONE_SHOT_GAP_MS=250
 # Maximum delay of a due task when the leader dies, mainly the election.
 LATE_MS_MAX=5000
@@ -64,8 +64,8 @@ is_in_state() { local state; state=$(json get "$1" | value state); echo "task $1
 is_finished() { is_in_state "$1" FINISHED; }
 another_leads() { local now; now=$(leader) && [ "$now" != "$1" ]; }
 has_finished_runs() { [ "$(json runs "$1" | grep -oE '"state": ?"FINISHED"' | wc -l)" -ge "$2" ]; }
-counted() { wc -l <"$work/count.txt"; }
-has_counted() { [ -e "$work/count.txt" ] && [ "$(counted)" -ge "$1" ]; }
+is_suspended() { schedcli explain "$1" | grep suspended; }
+has_begun_packing() { [ "$(grep -c packing "$work/order.txt")" -ge "$1" ]; }
 
 kill_node() {
     kill -KILL "${pid[$1]}"
@@ -81,12 +81,12 @@ eventually "the cluster forms" all_reachable $NODES
 show schedcli status
 
 step "Enqueue tasks of several kinds"
-# A rule that fires once a minute, first in a few seconds.
-second=$(date -u -d '+6 seconds' +%-S)
 once=$(enqueue --in 1s --sample ok)
 info "task $once: one-shot, due in a second, sample executor"
 beat=$(enqueue --every 1s --name heartbeat -- /bin/sh -c "date -u +%T.%3N >> $work/heartbeat.txt")
 info "task $beat: every second, a command"
+# A rule that fires once a minute, first in a few seconds.
+second=$(date -u -d '+3 seconds' +%-S)
 rule=$(enqueue --rrule "FREQ=MINUTELY;BYSECOND=$second" --name minutely -- /bin/sh -c "echo 'by the rule, on' \$(hostname)")
 info "task $rule: RRULE FREQ=MINUTELY;BYSECOND=$second, a command"
 cron=$(enqueue --cron '*/2 * * * * *' --name even-seconds --sample ok,20)
@@ -107,6 +107,20 @@ show schedcli runs "$rule"
 run=$(json runs "$rule" | value run)
 show schedcli logs "$run"
 show tail -n 3 "$work/heartbeat.txt"
+
+step "Start a job with steps, which waits for an approval"
+# The user of commands may not be able to enter the clone.
+install "$BIN/schedcli" "$work"
+cat >"$work/order.sh" <<'END'
+set -e
+./schedcli step run charge -- echo charged >>order.txt
+./schedcli step wait approval --timeout 1h --prompt 'Ship it?'
+./schedcli step run pack -- sh -c 'echo packing; until [ -e packed ]; do sleep 0.1; done' >>order.txt
+./schedcli step run ship -- echo shipped >>order.txt
+END
+cat "$work/order.sh"
+order=$(enqueue --name order --delivery at-least-once --lease 10s -- /bin/sh -c "cd $work; $(<"$work/order.sh")")
+eventually "the job waits" is_suspended "$order:1"
 
 step "Kill the leader while tasks become due every $ONE_SHOT_GAP_MS ms"
 due=()
@@ -149,24 +163,21 @@ eventually "all nodes are reachable" all_reachable $NODES
 show schedcli status
 show schedcli dequeue heartbeat minutely even-seconds
 
-step "Kill the node under a running command, and start it again"
-counter=$(enqueue --name counter -- /bin/sh -c "n=0; until [ -e $work/enough ]; do n=\$((n + 1)); echo \$n | tee -a $work/count.txt; sleep 0.3; done")
-eventually "the command counts" has_counted 3
-host=$(json runs "$counter" | value worker)
-info "task $counter counts on $host, and has reached $(counted)"
+step "Approve the job, and kill its worker in the middle of a step"
+show schedcli answer order approval yes
+eventually "the job packs" has_begun_packing 1
+host=$(json runs "$order" | value worker)
 kill_node "${host#node}"
-info "killed $host"
-eventually "the command counts on" has_counted $(($(counted) + 5))
-info "the command has counted on to $(counted), without its node"
+info "killed $host; the job moves when its lease ends"
+eventually "another worker repeats the step" has_begun_packing 2
+touch "$work/packed"
 start_node "${host#node}"
+eventually "the job is finished" is_finished "$order"
+show schedcli get "$order:1"
+effects=$(xargs <"$work/order.txt")
+[ "$effects" = "charged packing packing shipped" ] || die "the job had the effects: $effects"
+info "only the interrupted step ran twice: $effects"
 eventually "all nodes are reachable" all_reachable $NODES
-info "started $host again"
-touch "$work/enough"
-eventually "task $counter is finished" is_finished "$counter"
-show schedcli runs counter
-[ "$(cat "$work/count.txt")" = "$(seq "$(counted)")" ] || die "the command has started more than once"
-[ "$(schedcli logs counter)" = "$(seq "$(counted)")" ] || die "output of the command is missing"
-info "task $counter started once, and all $(counted) lines have arrived"
 
 if [ -n "${KEEP:-}" ]; then
     trap - EXIT INT TERM
