@@ -13,6 +13,7 @@ from urllib.parse import quote, urlencode
 
 from .encoding import codec_of, to_json
 from .errors import NotFound, PartlyEnqueued, SchedError, Unreachable, from_problem
+from .hooks import log
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
 
@@ -151,7 +152,8 @@ class Client:
     def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None:
         """Answers a wait of a run (``"42:3"``). With ``key``, ``subject`` is the job whose call gets the answer."""
         path = f"{_run_path(subject)}/answer" if key is None else f"{self._task_path(subject, '/answer')}&{urlencode({'key': key})}"
-        self.request("POST", path, {"name": name, "value": codec_of(Any).encode("value", value)})
+        for warning in self.request("POST", path, {"name": name, "value": codec_of(Any).encode("value", value)}).get("warnings", ()):
+            log.warning("%s", warning)
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:
         """Removes a task from the queue permanently. ``kill`` also cancels the task's runs that have not ended."""

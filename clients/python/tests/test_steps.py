@@ -111,3 +111,9 @@ def test_a_step_does_not_evaluate_the_deferred_hints_of_parameters() -> None:
         return DAY
 
     assert steps.run("expiry", find_expiry, None) == DAY
+
+
+def test_an_answer_that_matches_no_open_wait_is_logged(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    (handle := jobs.typed.options(delay="1h").enqueue()).answer("dya", DAY)
+    handle.cancel()
+    assert 'has not asked for "dya"' in caplog.text

@@ -7,6 +7,7 @@ import { setImmediate as turn } from "node:timers/promises";
 import { App, GiveUp, Refused, Snooze, StepFailed, StepTimeout, Unreachable } from "sched-client";
 import { fakeQueue, runJob } from "sched-client/testing";
 import { z } from "zod";
+import { Transport } from "../dist/cluster/transport.js";
 import { RunningAttempt } from "../dist/worker/running.js";
 
 mock.method(console, "error", () => {});
@@ -157,4 +158,13 @@ test("a wait for a boolean lets the node refuse other answers", async () => {
     await start((steps) => steps.wait("a", { timeout: 1, schema }), { intercept });
     assert.equal(JSON.parse(intercept.mock.calls[0].arguments[0]).boolean, schema?.type === "boolean");
   }
+});
+
+test("an answer that matches no open wait is logged", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
+  t.mock.method(Transport.prototype, "call", async () => ({ name: "shop.job", warnings: ["a typo?"] }));
+  const job = new App("shop").declare("job");
+  await job.answer("a", true, { key: "k" });
+  await job.handle("1:1").answer("a", true);
+  assert.equal(logged.mock.calls.filter((call) => call.arguments.includes("a typo?")).length, 2);
 });

@@ -3,7 +3,7 @@ import { PartlyEnqueued, Refused } from "../errors.js";
 import type { Handle } from "../handle.js";
 import type { Headers } from "../hooks.js";
 import { type AnyJob, type Backend, encodeOptions, type EnqueueOptions } from "../job.js";
-import { ClusterHandle } from "./handle.js";
+import { ClusterHandle, sendAnswer } from "./handle.js";
 import { Transport, type TransportOptions } from "./transport.js";
 
 /** Maximum size of a batch, which becomes one entry of the cluster's log. A larger call is sent alone. */
@@ -63,7 +63,7 @@ export class ClusterBackend implements Backend {
   }
 
   answer(job: AnyJob, key: string | undefined, body: string): Promise<unknown> {
-    return this.request(this.transport.inNamespace(`/tasks/${job.taskName}/answer`, key === undefined ? {} : { key }), body);
+    return sendAnswer(this.transport, this.transport.inNamespace(`/tasks/${job.taskName}/answer`, key === undefined ? {} : { key }), body);
   }
 
   async find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined> {

@@ -73,7 +73,7 @@ export class ClusterHandle implements Handle<unknown> {
   async answer(name: string, value: unknown): Promise<void> {
     const body = await encodeValue(JSON.stringify({ name }), value);
     await this.#read();
-    await this.#transport.call({ method: "POST", path: `/runs/${this.id}/answer`, body });
+    await sendAnswer(this.#transport, `/runs/${this.id}/answer`, body);
   }
 
   async cancel(): Promise<void> {
@@ -84,6 +84,12 @@ export class ClusterHandle implements Handle<unknown> {
       if (!(error instanceof Refused && error.problem.status === 409)) throw error;
     });
   }
+}
+
+/** @internal The node warns if the run has no such open wait, because the name may be mistyped. */
+export async function sendAnswer(transport: Transport, path: string, body: string): Promise<void> {
+  const { warnings = [] } = await transport.call<{ warnings?: string[] }>({ method: "POST", path, body });
+  for (const warning of warnings) console.error("sched: %s", warning);
 }
 
 function hasEnded({ state }: RunDetails): boolean {
