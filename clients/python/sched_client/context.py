@@ -23,9 +23,9 @@ class GiveUp(Exception):
 class StepFailed(GiveUp):
     """A step has failed for good. For a gather, ``results`` and ``errors`` follow the order of its calls, with ``None`` in the gaps."""
 
-    def __init__(self, message: str, results: Sequence[Any] = (), errors: Sequence[str | None] = ()) -> None:
+    def __init__(self, message: str, results: Sequence[Any] = (), errors: Sequence[str | None] = (), *, reason: str = "StepFailed") -> None:
         super().__init__(message)
-        self.results, self.errors = results, errors
+        self.results, self.errors, self._reason = results, errors, reason
 
 
 class StepTimeout(GiveUp):
@@ -79,7 +79,9 @@ def may_retry(error: BaseException, retry_on: ErrorClasses | None) -> bool:
 
 def describe_error(error: BaseException, place: str = "") -> str:
     """Returns the error's class and message. Unlike ``str(error)``, this works even if the exception's ``__str__`` raises."""
-    return shorten(f"{type(error).__name__}{place}: {traceback.TracebackException(type(error), error, None)}".removesuffix(": "))
+    # The cluster groups failures by class and place, so a failed step gives the class of its own error.
+    name = error._reason.partition(": ")[0].partition(" in ")[0] if isinstance(error, StepFailed) else type(error).__name__
+    return shorten(f"{name}{place}: {traceback.TracebackException(type(error), error, None)}".removesuffix(": "))
 
 
 def shorten(text: object) -> str:

@@ -176,7 +176,7 @@ class _Step:
     def read(self) -> Any:
         self.check()
         if self.stored["state"] == "failed":
-            raise StepFailed(f"step {self.name!r}: {self.stored['error']}") from self.error
+            raise StepFailed(f"step {self.name!r}: {self.stored['error']}", reason=self.stored["error"]) from self.error
         return self.codec.decode("value", json.loads(self.stored["value_json"] or "null"))
 
     def wait(self, hint: Any, timeout: Duration, default: Any, prompt: str) -> Any:
@@ -205,5 +205,5 @@ class _Step:
             for call, one, error in zip(calls, subtasks, errors, strict=True)
         ]
         for error in filter(None, errors):
-            raise StepFailed(f"step {self.name!r}: {error}", results, errors)
+            raise StepFailed(f"step {self.name!r}: {error}", results, errors, reason=error)
         return results

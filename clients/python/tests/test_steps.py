@@ -10,6 +10,7 @@ import step_jobs as jobs
 from clusters import SOON, eventually
 
 from sched_client import App, Client, GiveUp, JobFailed, SchedError, StepFailed, StepTimeout, errors, steps, testing
+from sched_client.context import describe_error
 
 DAY = date(2026, 4, 1)
 
@@ -117,3 +118,10 @@ def test_an_answer_that_matches_no_open_wait_is_logged(client: Client, caplog: p
     (handle := jobs.typed.options(delay="1h").enqueue()).answer("dya", DAY)
     handle.cancel()
     assert 'has not asked for "dya"' in caplog.text
+
+
+def test_a_failed_step_is_grouped_by_the_class_of_its_error() -> None:
+    for fail in (lambda: steps.run("a", jobs.divide, 0), lambda: steps.gather("a", [jobs.divide.prepare(0)])):
+        with pytest.raises(StepFailed) as raised:
+            fail()
+        assert describe_error(raised.value).startswith("ZeroDivisionError: step 'a': ")

@@ -19,7 +19,7 @@ export class GiveUp extends SchedError {}
 export class StepFailed extends GiveUp {
   constructor(
     readonly step: string,
-    reason: unknown,
+    readonly reason: unknown,
     readonly results: unknown[] = [],
     readonly errors: (string | null)[] = [],
   ) {

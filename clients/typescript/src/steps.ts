@@ -4,7 +4,6 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
-import { inspect } from "node:util";
 import type { Step } from "./api.js";
 import { isTemporary } from "./cluster/transport.js";
 import type { AttemptContext } from "./context.js";
@@ -12,7 +11,7 @@ import { type Duration, notNegative, toText } from "./duration.js";
 import { GiveUp, Refused, Retry, Snooze, StepFailed, StepTimeout, Stopped, Unreachable } from "./errors.js";
 import { type AnyJob, type Call, encodeCall } from "./job.js";
 import { checkOptions } from "./options.js";
-import { decode, describeSchema, encodeValue, type Schema, shorten } from "./values.js";
+import { decode, describeFailure, describeSchema, encodeValue, type Schema } from "./values.js";
 
 /** Pause before a request is repeated that the transport has given up. During an outage, the transport fails without sending it. */
 const OUTAGE_PAUSE_MS = 200;
@@ -77,7 +76,7 @@ export class Steps {
       const { reason } = outcome;
       if (!(reason instanceof Snooze)) {
         const cause = Retry.causeOf(reason);
-        const error = shorten(cause instanceof Error ? String(cause) : inspect(cause));
+        const error = describeFailure(cause);
         const step = await this.#request(this.#head(name, { ran_ms, error, retry: this.#job.mayRetry(reason) && undefined }));
         if (isClosed(step)) {
           console.error("sched: step %s has failed:", name, cause);

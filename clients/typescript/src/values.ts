@@ -2,8 +2,8 @@
 // applies the schema and uses its output. This way, a schema's transform is never applied twice to the same value. Values that JSON would
 // silently change are rejected.
 
-import { types } from "node:util";
-import { InvalidValue } from "./errors.js";
+import { inspect, types } from "node:util";
+import { InvalidValue, StepFailed } from "./errors.js";
 
 /** Maximum nesting of a value. The node parses 128 levels, and the request around the value uses some of them. */
 const DEPTH_MAX = 100;
@@ -132,4 +132,12 @@ function keepsDates(expected: unknown, received: unknown, given: Map<number, str
  */
 export function shorten(text: string): string {
   return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
+}
+
+/** Returns a reason such as `TypeError in charge (shop.js:42): MESSAGE`. The cluster groups failed calls by the part before the message. */
+export function describeFailure(error: unknown, place = ""): string {
+  if (!(error instanceof Error)) return shorten(`thrown ${typeof error}: ${inspect(error)}`);
+  // A subclass inherits the name "Error" unless it sets its own. A failed step gives the type of its own error.
+  const name = (error.name === "Error" && error.constructor.name) || error.name;
+  return shorten(`${error instanceof StepFailed ? String(error.reason).split(/: | in /)[0] : name}${place}: ${error.message}`);
 }

@@ -168,3 +168,15 @@ test("an answer that matches no open wait is logged", async (t) => {
   await job.handle("1:1").answer("a", true);
   assert.equal(logged.mock.calls.filter((call) => call.arguments.includes("a typo?")).length, 2);
 });
+
+test("a failed step is grouped by the class of its error", async () => {
+  class Declined extends Error {}
+  const intercept = mock.fn();
+  await start((steps) => steps.run("a", () => raise(new Declined("boom"))), { intercept });
+  // The second error is that of a subtask.
+  for (const error of [JSON.parse(intercept.mock.calls[0].arguments[0]).error, "Declined in charge (shop.js:4): boom"]) {
+    const listed = [{ name: "a", kind: "run", state: "failed", error, subtasks: [] }];
+    const { reason } = await start((steps) => steps.run("a", turn), { listed });
+    assert.match(reason, /^Declined\b.*: step "a" has failed: .*boom$/);
+  }
+});

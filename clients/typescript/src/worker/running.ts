@@ -10,7 +10,7 @@ import { now } from "../duration.js";
 import { Retry, Snooze, Stopped } from "../errors.js";
 import type { AnyJob } from "../job.js";
 import { Interrupted, type StepHost } from "../steps.js";
-import { shorten, UnfitArguments } from "../values.js";
+import { describeFailure, shorten, UnfitArguments } from "../values.js";
 import { Children } from "./children.js";
 import { isGarbage } from "./garbage.js";
 import { TAIL_BYTES_MAX } from "./output.js";
@@ -165,19 +165,13 @@ function describeError(error: unknown): Omit<Ending, "attempt"> {
   if (error instanceof UnfitArguments) return { outcome: "unfit", reason: shorten(String(error)) };
   const delay = error instanceof Retry ? `${error.delayMs}ms` : undefined;
   error = Retry.causeOf(error);
-  const reason = error instanceof Error ? `${describeCause(error)}: ${error.message}` : `thrown ${typeof error}: ${inspect(error)}`;
-  return { outcome: "failed", delay, reason: shorten(reason) };
+  return { outcome: "failed", delay, reason: describeFailure(error, error instanceof Error ? findPlace(error) : "") };
 }
 
-/**
- * Returns the type of an error and the innermost place in the application's own code, such as `TypeError in charge (shop.js:42)`. The
- * cluster groups failed calls by this text.
- */
-function describeCause(error: Error): string {
-  // A subclass inherits the name "Error" unless it sets its own.
-  const type = (error.name === "Error" && error.constructor.name) || error.name;
+/** Returns the innermost place of an error in the application's own code. */
+function findPlace(error: Error): string {
   for (const [, name = "<anonymous>", file = "", line] of String(error.stack).matchAll(FRAME)) {
-    if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file)) return `${type} in ${name} (${basename(file)}:${line})`;
+    if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file)) return ` in ${name} (${basename(file)}:${line})`;
   }
-  return type;
+  return "";
 }
