@@ -132,11 +132,11 @@ class Replay:
             self._is_over = True
             raise
 
-    def find(self, name: str) -> Any:
+    def find(self, name: str, kind: str) -> Any:
         """Returns the step if it was closed before this attempt."""
 
     def write(self, body: dict[str, Any], calls: Sequence[Call[Any]] = ()) -> Any:
-        """Returns the step as it is stored. Without a cluster, each step closes at once: there is one try, and time is skipped."""
+        """Returns the stored step, or ends the attempt if it is open. Without a cluster, there is one try, and time is skipped."""
         if "timeout" in body:
             if body["name"] not in (answers := ANSWERS | self.context._answers):
                 return {"state": "timed_out"}
@@ -159,15 +159,19 @@ class ClusterReplay(Replay):
         self._app, self._lock = app, threading.Lock()
         self._closed: Mapping[str, Any] | None = None if context.attempt_number > 1 else {}
 
-    def find(self, name: str) -> Any:
+    def find(self, name: str, kind: str) -> Any:
         with self._lock:
             if self._closed is None:
                 steps = self._request("GET")["steps"]
                 self._closed = {step["name"]: step for step in steps if step["state"] in ("finished", "failed", "timed_out")}
-        return self._closed.get(name)
+        if (step := self._closed.get(name)) and step["kind"] != kind:
+            raise ValueError(f"it was a {step['kind']}, and is now a {kind}")
+        return step
 
     def write(self, body: dict[str, Any], calls: object = ()) -> Any:
-        return self._request("POST", body | {"attempt": self.context.attempt})
+        if (step := self._request("POST", body | {"attempt": self.context.attempt}))["state"] == "open":
+            self.end(Suspension(0, f"awaits step {body['name']!r}"))
+        return step
 
     def _request(self, method: str, body: object = None) -> Any:
         """Repeats a request for as long as the attempt lasts, so that an outage uses no try."""

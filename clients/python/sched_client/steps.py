@@ -10,12 +10,12 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, TypeVar, cast, get_type_hints
 
 from .context import Snooze, StepFailed, StepTimeout, cause_of, current, describe_error, may_retry, unwrap_decision
 from .encoding import Duration, check_size, codec_of, format_delay, to_json
 from .job import Call, P, offload
-from .replay import KEY, Replay, Suspension
+from .replay import KEY, Replay
 
 T = TypeVar("T")
 
@@ -41,8 +41,7 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
             with step.calling():
                 step.value = function(*args, **kwargs)
             step.store()
-        value: T = step.read()
-        return value
+        return cast(T, step.read())
 
 
 async def arun(name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -52,8 +51,7 @@ async def arun(name: str, function: Callable[P, Awaitable[T]], /, *args: P.args,
             with step.calling():
                 step.value = await function(*args, **kwargs)
             await offload(step.store)
-        value: T = step.read()
-        return value
+        return cast(T, step.read())
 
 
 def sleep(name: str, duration: Duration) -> None:
@@ -129,7 +127,7 @@ class _Step:
 
     def find(self, function: Any) -> Any:
         """Returns the step if it is closed. Reads the return hint first, so that a wrong one is noticed before the function has effects."""
-        self.codec, self.stored = codec_of(_return_hint(function)), self.replay.find(self.name)
+        self.codec, self.stored = codec_of(_return_hint(function)), self.replay.find(self.name, self.kind)
         return self.stored
 
     @contextmanager
@@ -163,18 +161,9 @@ class _Step:
         self.replay.context.try_number = 1
 
     def open(self, **body: Any) -> None:
-        self.stored = self.replay.find(self.name) or self.replay.write({"name": self.name, **body})
-        self.check()
-
-    def check(self) -> None:
-        """Ends the attempt unless the step is closed, and is of the expected kind."""
-        if (kind := self.stored.get("kind", self.kind)) != self.kind:
-            raise ValueError(f"it was a {kind}, and is now a {self.kind}")
-        if self.stored["state"] == "open":
-            self.replay.end(Suspension(0, f"awaits step {self.name!r}"))
+        self.stored = self.replay.find(self.name, self.kind) or self.replay.write({"name": self.name, **body})
 
     def read(self) -> Any:
-        self.check()
         if self.stored["state"] == "failed":
             raise StepFailed(f"step {self.name!r}: {self.stored['error']}", reason=self.stored["error"]) from self.error
         return self.codec.decode("value", json.loads(self.stored["value_json"] or "null"))
@@ -195,8 +184,7 @@ class _Step:
 
         if not all(isinstance(call, Call) for call in calls):
             raise TypeError("expected calls from job.prepare()")
-        self.stored = self.replay.find(self.name) or (calls[0].job.app._send(calls, write) if calls else write([]))
-        self.check()
+        self.stored = self.replay.find(self.name, self.kind) or (calls[0].job.app._send(calls, write) if calls else write([]))
         if len(subtasks := self.stored.get("subtasks", ())) != len(calls):
             raise ValueError(f"it had {len(subtasks)} calls, and now has {len(calls)}")
         errors = [None if one["state"] == "finished" else one["error"] or "failed" for one in subtasks]
