@@ -69,14 +69,6 @@ def cause_of(error: BaseException) -> BaseException:
     return (error.__cause__ or error) if isinstance(error, Retry) else error
 
 
-def may_retry(error: BaseException, retry_on: ErrorClasses | None) -> bool:
-    """Whether a job that has raised this error may get another try."""
-    error = unwrap_decision(error)
-    if isinstance(error, (GiveUp, Retry)) or retry_on is None:
-        return not isinstance(error, GiveUp)
-    return error.split(retry_on)[1] is None if isinstance(error, BaseExceptionGroup) else isinstance(error, retry_on)
-
-
 def describe_error(error: BaseException, place: str = "") -> str:
     """Returns the error's class and message. Unlike ``str(error)``, this works even if the exception's ``__str__`` raises."""
     # The cluster groups failures by class and place, so a failed step gives the class of its own error.
@@ -124,6 +116,13 @@ class Context:
         if not 0 <= percent <= 100:
             raise ValueError(f"percent: {percent}; expected 0 to 100")
         self._report(int(percent), message)
+
+    def _may_retry(self, error: BaseException) -> bool:
+        """Whether the job or step that has raised this error may get another try."""
+        error = unwrap_decision(error)
+        if isinstance(error, (GiveUp, Retry)) or self._retry_on is None:
+            return not isinstance(error, GiveUp)
+        return error.split(self._retry_on)[1] is None if isinstance(error, BaseExceptionGroup) else isinstance(error, self._retry_on)
 
 
 CURRENT = ContextVar[Context | None]("sched_client.current", default=None)

@@ -33,7 +33,7 @@ from django.utils.module_loading import autodiscover_modules, import_string
 
 from .app import App
 from .client import Client
-from .context import ErrorClasses, Snooze, Stopped, cause_of, current, may_retry, unwrap_decision
+from .context import ErrorClasses, Snooze, Stopped, cause_of, current, unwrap_decision
 from .encoding import UNSTORED, Duration, check_json, check_size, require_stored, to_json, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Call, Handle, Job, JobOptions, offload
@@ -253,7 +253,7 @@ class Backend(BaseTaskBackend):
             if isinstance(unwrap_decision(error), (Snooze, Stopped)):
                 raise
             result.errors.append(_to_task_error(type(cause_of(error)), traceback.format_exc()))
-            if not may_retry(error, getattr(task, "retry_on", None)) or context.try_number >= call.get("tries", getattr(task, "tries", 1)):
+            if not context._may_retry(error) or context.try_number >= call.get("tries", getattr(task, "tries", 1)):
                 self._finish(result, TaskResultStatus.FAILED, None)
             context._result_of_failure = _save(result, None)
             raise

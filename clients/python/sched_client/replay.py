@@ -194,7 +194,7 @@ def execute(call: Call[Any], context: Context) -> Any:
     """Runs a call in this process, with its steps in memory, and returns its encoded result."""
 
     def run() -> Any:
-        context.job = call.job.name
+        context.job, context._retry_on = call.job.name, call.job._retry_on
         CURRENT.set(context)
         KEY.set("")
         with around(call.job.app._hooks.attempt, context), Replay(context):

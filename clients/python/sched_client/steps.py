@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast, get_type_hints
 
-from .context import Snooze, StepFailed, StepTimeout, cause_of, current, describe_error, may_retry, unwrap_decision
+from .context import Snooze, StepFailed, StepTimeout, cause_of, current, describe_error, unwrap_decision
 from .encoding import Duration, check_size, codec_of, format_delay, to_json
 from .job import Call, P, offload
 from .replay import KEY, Replay
@@ -152,7 +152,7 @@ class _Step:
             self.replay.end(self.error)
         else:
             body["error"] = describe_error(cause_of(self.error))
-            if not may_retry(self.error, self.replay.context._retry_on):
+            if not self.replay.context._may_retry(self.error):
                 body["retry"] = False
         self.stored = self.replay.write(body)
         if self.error is not None and self.stored["state"] == "retrying":

@@ -31,20 +31,7 @@ from typing import Any
 import pydantic_core
 
 from ..app import App
-from ..context import (
-    CURRENT,
-    Context,
-    GiveUp,
-    Retry,
-    Snooze,
-    Stopped,
-    cause_of,
-    current,
-    describe_error,
-    may_retry,
-    shorten,
-    unwrap_decision,
-)
+from ..context import CURRENT, Context, GiveUp, Retry, Snooze, Stopped, cause_of, current, describe_error, shorten, unwrap_decision
 from ..encoding import to_json
 from ..errors import WrongArguments
 from ..hooks import around
@@ -200,7 +187,7 @@ class Runner:
             job, call = self._bind(start)
             try:
                 self._is_stoppable = True
-                with around(self._app._hooks.attempt, current()), self._replay(job):
+                with around(self._app._hooks.attempt, current()), ClusterReplay(current(), self._must_stop, self._app):
                     value = call()
                     # The call can still return a coroutine, because a decorator can make an `async` function look synchronous.
                     if inspect.iscoroutine(value):
@@ -231,7 +218,7 @@ class Runner:
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
             job, call = self._bind(start)
-            with around(self._app._hooks.attempt, current()), self._replay(job):
+            with around(self._app._hooks.attempt, current()), ClusterReplay(current(), self._must_stop, self._app):
                 value = await call()
             report["result"] = job._encode_result(value)
 
@@ -280,15 +267,12 @@ class Runner:
         # A published job can be missing if this process was started after the code on disk had changed.
         if (job := self._app._find_job(start["job"])) is None:
             raise Unfit(f"the worker's code no longer has the job {start['job']!r}")
+        current()._retry_on = job._retry_on
         try:
             # Arguments that are not JSON arrive as a text in Base64. They must be rejected, and not be taken for no arguments.
             return job, job._bind(start.get("payload", start.get("payload_base64")))
         except WrongArguments as error:
             raise Unfit(f"wrong arguments for {error}") from None
-
-    def _replay(self, job: Job[..., Any, Any]) -> Replay:
-        current()._retry_on = job._retry_on
-        return ClusterReplay(current(), self._must_stop, self._app)
 
     def _must_stop(self) -> bool:
         """Whether the worker is shutting down. For ``async`` jobs, the event loop reads the channel."""
@@ -365,7 +349,7 @@ def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[
         return {"outcome": "stopped", "reason": shorten(error)}
     if isinstance(error, Snooze):
         return {"outcome": "snoozed", "delay": error.delay, "reason": shorten(error)}
-    report = {"outcome": "failed", "retry": may_retry(error, job._retry_on if job else None)}
+    report = {"outcome": "failed", "retry": current()._may_retry(error)}
     if isinstance(error, Retry):
         report["delay"], error = error.delay, cause_of(error)
     frames = error.__traceback__
