@@ -53,26 +53,18 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
     if calls::sweep(cluster, &words, &args.calls, v1::CallChange::Retry, true).await? {
         return Ok(());
     }
-    if args.from.is_some() {
-        use v1::RunState::{Failed, Pending, Terminated};
-        let mut requests = Vec::new();
-        for word in &words {
-            let run = Some(to_wire::run_id(cluster.resolve_run(word, &[Failed, Terminated, Pending]).await?));
-            requests.push((word, v1::RetryRequest { request: None, run, from: args.from.clone() }));
-        }
-        let (replies, outcome) = cluster.call_for_each(requests.into_iter()).await;
-        return cluster.print(&replies[..], format_run_handles).and(outcome);
-    }
     for word in &mut words {
         if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
             let pending = super::newest_runs(client, &task, &[v1::RunState::Pending], PAGE_ITEMS_MAX).await?;
-            let delayed = pending.iter().find(|run| run.pending() == v1::Pending::Delayed);
+            let can_rewind = |run: &v1::Run| args.from.is_some() && run.pending() == v1::Pending::Suspended;
+            let delayed = pending.iter().find(|run| run.pending() == v1::Pending::Delayed || can_rewind(run));
             if let Some(id) = delayed.and_then(|run| run.id) {
                 *word = format_run_id(id);
             }
         }
     }
-    change_runs(cluster, &words, v1::RunChange::Retry, None).await
+    let options = v1::ChangeRunsRequest { from: args.from.clone(), ..Default::default() };
+    change_runs(cluster, &words, v1::RunChange::Retry, Some(options)).await
 }
 
 pub(super) async fn answer(
@@ -93,7 +85,8 @@ pub(super) async fn answer(
 }
 
 pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {
-    change_runs(cluster, &args.runs.runs, v1::RunChange::Resolve, Some(args.request.resolution())).await
+    let options = v1::ChangeRunsRequest { resolution: args.request.resolution(), ..Default::default() };
+    change_runs(cluster, &args.runs.runs, v1::RunChange::Resolve, Some(options)).await
 }
 
 pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
@@ -213,7 +206,7 @@ async fn change_runs(
     cluster: &CommandContext,
     words: &[String],
     change: v1::RunChange,
-    resolution: Option<i32>,
+    options: Option<v1::ChangeRunsRequest>,
 ) -> Result<(), CliError> {
     // Resolve all arguments before changing any run, so that a typing error changes nothing.
     let mut runs = Vec::with_capacity(words.len());
@@ -222,12 +215,8 @@ async fn change_runs(
     }
     let (mut changed, mut outcome) = (Vec::new(), Ok(()));
     for page in runs.chunks(PAGE_ITEMS_MAX as usize) {
-        let request = v1::ChangeRunsRequest {
-            change: change.into(),
-            resolution: resolution.unwrap_or_default(),
-            runs: page.to_vec(),
-            ..Default::default()
-        };
+        let request =
+            v1::ChangeRunsRequest { change: change.into(), runs: page.to_vec(), ..options.clone().unwrap_or_default() };
         let reply = cluster.client.call(request).await?;
         changed.extend(reply.changed.into_iter().map(v1::RunReply::from));
         for v1::RejectedRun { run, failure } in reply.rejected {

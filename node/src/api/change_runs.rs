@@ -20,7 +20,7 @@ const CONCURRENT_CHANGES_MAX: usize = 64;
 
 pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) -> Result<v1::ChangeRunsReply, ApiError> {
     let change = call.change();
-    let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, .. } = call;
+    let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, from, .. } = call;
     from_wire::request_key(key.clone())?;
     let single_call = match change {
         RunChange::Retry => Call::Retry,
@@ -49,10 +49,10 @@ pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) ->
     }
     let change_one = |id| {
         let request = key.clone().map(|key| key.for_step(&format_run_id(id)));
-        let run = Some(id);
+        let (run, from) = (Some(id), from.clone());
         async move {
             let outcome = match change {
-                RunChange::Retry => changes::retry(api, v1::RetryRequest { request, run, from: None }).await,
+                RunChange::Retry => changes::retry(api, v1::RetryRequest { request, run, from }).await,
                 RunChange::Cancel => changes::cancel(api, v1::CancelRequest { request, run }).await,
                 _ => changes::resolve_lost_run(api, v1::ResolveRequest { request, run, resolution }).await,
             };

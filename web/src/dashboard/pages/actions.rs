@@ -50,7 +50,6 @@ enum ActionKind {
     Runs(RunChange, Resolution),
     Calls(CallChange),
     Answer,
-    RetryFrom,
     /// Overrides the rate of a job. A form without a rate ends the override.
     Rate,
     Drain,
@@ -114,7 +113,7 @@ const ACTION_SPECS: [ActionSpec; 26] = [
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again")
         .confirm("Restart", "The lost attempt may have finished or may still run, so the work may be done twice."),
     spec(ActionKind::Answer, "answer", Run, "answered"),
-    spec(ActionKind::RetryFrom, "retry-from", Run, "retried")
+    spec(ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry-from", Run, "retried")
         .confirm("Retry", "This step and all later steps run again. Their values and answers are deleted."),
     spec(ActionKind::Calls(CallChange::Retry), "retry-calls", Task, "retried"),
     spec(ActionKind::Calls(CallChange::Dismiss), "dismiss-calls", Task, "dismissed")
@@ -257,11 +256,12 @@ impl Action {
     ) -> Result<Outcome, Problem> {
         let ActionSpec { name, done, .. } = self.spec;
         let call = v1::ChangeRunsRequest {
-            request: self.key.step_request_key(name),
+            request: self.key.step_request_key(&format!("{name} {}", self.step().0)),
             change: change.into(),
             resolution: resolution.into(),
             runs: self.items.iter().map(|item| parse_run_id(item)).collect::<Result<_, _>>()?,
             filter: None,
+            from: (name == "retry-from").then(|| self.step().0),
         };
         let reply = retry_until(self.until, || request.send(call.clone())).await?;
         let skipped = |v1::RejectedRun { run, failure }| {
@@ -387,11 +387,6 @@ impl Action {
                 };
                 let run = Some(parse_run_id(item)?);
                 request.send(v1::AnswerRequest { request: key, run, name, value_json, task: None, key: None }).await?;
-                None
-            }
-            ActionKind::RetryFrom => {
-                let (run, from) = (Some(parse_run_id(item)?), Some(self.step().0));
-                request.send(v1::RetryRequest { request: key, run, from }).await?;
                 None
             }
             ActionKind::Rate => {
@@ -527,7 +522,7 @@ async fn show_confirmation(
             lines.extend(named.map(|cause| format!("{} × {}", format_number(cause.count), cause.title)));
             found.as_ref().map_or_else(|| format!("task {item}"), task_name)
         }
-        ([item], _) if action.spec.kind == ActionKind::RetryFrom => format!("run {item} from {}", action.step().0),
+        ([item], _) if action.spec.name == "retry-from" => format!("run {item} from {}", action.step().0),
         ([item], Run) => format!("run {item}"),
         ([item], Queue) => split_pair(item).1,
         ([item], _) => item.clone(),
