@@ -12,7 +12,7 @@ use sched_client::v1::write_step_request::Action;
 use sched_client::v1::{self, StepState};
 use sched_client::worker::link::{STEP_REQUEST_BYTES_MAX, STEPS_VARIABLE};
 use sched_core::limits::STEP_VALUE_BYTES_MAX;
-use sched_proto::show::answer_to_json;
+use sched_proto::show::{answer_to_json, format_run_id};
 use serde_json::json;
 use std::ffi::OsString;
 use std::fs::File;
@@ -23,6 +23,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// Exit code with which the script gives up its slot.
@@ -32,13 +33,14 @@ const TIMED_OUT: u8 = 124;
 /// The flag of Linux, the only system with workers. `libc` lacks it on other systems.
 const O_PATH: i32 = 1 << 21;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Identifies this process, so that the worker can tell a repeated request from a second use of the name.
+static CALLER: LazyLock<u64> = LazyLock::new(rand::random);
 
-pub(crate) async fn execute(verb: &StepVerb) -> Result<(), CliError> {
+pub(crate) fn execute(verb: &StepVerb) -> Result<(), CliError> {
     use StepVerb::{Gather, Run, Sleep, Wait};
     let (Run { name, .. } | Sleep { name, .. } | Wait { name, .. } | Gather { name, .. }) = verb;
     let request = v1::WriteStepRequest { name: name.clone(), retry: Some(true), ..Default::default() };
-    let mut writer = StepWriter { request, caller: rand::random() };
-    match writer.execute(verb).await {
+    match perform(verb, request) {
         Ok(0) => Ok(()),
         Ok(code) => Err(CliError::AlreadyReported(code)),
         Err(error) => Err(CliError::Usage(format!("step {name:?}: {error}"))),
@@ -48,110 +50,97 @@ pub(crate) async fn execute(verb: &StepVerb) -> Result<(), CliError> {
 /// Every error exits with 2, so that a script can tell it from the answer `false`.
 type StepResult<T> = Result<T, Box<dyn std::error::Error>>;
 
-struct StepWriter {
-    request: v1::WriteStepRequest,
-    /// Lets the worker tell a repeated request from a second use of the name.
-    caller: u64,
+/// Carries out a step, and returns the exit code.
+fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8> {
+    let action = match verb {
+        StepVerb::Run { .. } => Action::Start(true),
+        StepVerb::Sleep { duration, .. } => Action::SleepMs(*duration),
+        StepVerb::Wait { timeout, prompt, text, .. } => {
+            request.boolean = !text;
+            request.prompt = prompt.clone().unwrap_or_default();
+            Action::TimeoutMs(*timeout)
+        }
+        StepVerb::Gather { task, items, .. } => Action::Gather(subtasks(task, items.clone())?),
+    };
+    let reply = write(&mut request, action)?;
+    // Print nothing, because a task with `like_cron` would mail it.
+    let Some(step) = reply.step.filter(|_| !reply.must_suspend) else { return Ok(SUSPENDED) };
+    let text = serde_json::from_str::<String>(&step.value_json);
+    match (verb, step.state()) {
+        (StepVerb::Gather { .. }, state) => {
+            for (index, subtask) in step.subtasks.iter().enumerate() {
+                writeln!(io::stdout(), "{}", subtask.result.trim_end_matches('\n'))?;
+                if subtask.state() == StepState::Failed {
+                    let (item, run) = (index + 1, format_run_id(subtask.run.unwrap_or_default()));
+                    output::print_warning(&format!("item {item} (run {run}) failed: {}", subtask.error));
+                }
+            }
+            return Ok((state != StepState::Finished).into());
+        }
+        (_, StepState::Failed) => return Err(step.error.into()),
+        (StepVerb::Run { .. }, StepState::Finished) => output::write(text.unwrap_or_default().as_bytes())?,
+        (StepVerb::Run { command, keep_result, .. }, _) => return run(request, command, *keep_result),
+        (StepVerb::Wait { default, text: takes_text, .. }, state) => {
+            let answer =
+                if state == StepState::TimedOut { default.clone() } else { Some(text.unwrap_or(step.value_json)) };
+            let Some(answer) = answer else {
+                output::print_warning(&format!("step {:?} timed out", step.name));
+                return Ok(TIMED_OUT);
+            };
+            if *takes_text {
+                writeln!(io::stdout(), "{answer}")?;
+            } else if answer_to_json(&answer) != "true" {
+                let by = if step.by.is_empty() { "the timeout" } else { &step.by };
+                output::print_warning(&format!("step {:?} was rejected by {by}", step.name));
+                return Ok(1);
+            }
+        }
+        (StepVerb::Sleep { .. }, _) => {}
+    }
+    Ok(0)
 }
 
-impl StepWriter {
-    /// Carries out a step, and returns the exit code.
-    async fn execute(&mut self, verb: &StepVerb) -> StepResult<u8> {
-        let action = match verb {
-            StepVerb::Run { .. } => Action::Start(true),
-            StepVerb::Sleep { duration, .. } => Action::SleepMs(*duration),
-            StepVerb::Wait { timeout, prompt, text, .. } => {
-                self.request.boolean = !text;
-                self.request.prompt = prompt.clone().unwrap_or_default();
-                Action::TimeoutMs(*timeout)
-            }
-            StepVerb::Gather { task, items, .. } => Action::Gather(subtasks(task, items.clone())?),
-        };
-        let reply = self.write(action).await?;
-        // Print nothing, because a task with `like_cron` would mail it.
-        let Some(step) = reply.step.filter(|_| !reply.must_suspend) else { return Ok(SUSPENDED) };
-        let text = serde_json::from_str::<String>(&step.value_json);
-        match (verb, step.state()) {
-            (StepVerb::Gather { .. }, state) => {
-                for (index, subtask) in step.subtasks.iter().enumerate() {
-                    writeln!(io::stdout(), "{}", subtask.result.trim_end_matches('\n'))?;
-                    if subtask.state() == StepState::Failed {
-                        let v1::RunId { task, number } = subtask.run.unwrap_or_default();
-                        output::print_warning(&format!(
-                            "item {} (run {task}:{number}) failed: {}",
-                            index + 1,
-                            subtask.error
-                        ));
-                    }
-                }
-                return Ok((state != StepState::Finished).into());
-            }
-            (_, StepState::Failed) => return Err(step.error.into()),
-            (StepVerb::Run { .. }, StepState::Finished) => output::write(text.unwrap_or_default().as_bytes())?,
-            (StepVerb::Run { command, keep_result, .. }, _) => return self.run(command, *keep_result).await,
-            (StepVerb::Wait { default, text: takes_text, .. }, state) => {
-                let answer =
-                    if state == StepState::TimedOut { default.clone() } else { Some(text.unwrap_or(step.value_json)) };
-                let Some(answer) = answer else {
-                    output::print_warning(&format!("step {:?} timed out", step.name));
-                    return Ok(TIMED_OUT);
-                };
-                if *takes_text {
-                    writeln!(io::stdout(), "{answer}")?;
-                } else if answer_to_json(&answer) != "true" {
-                    let by = if step.by.is_empty() { "the timeout" } else { &step.by };
-                    output::print_warning(&format!("step {:?} was rejected by {by}", step.name));
-                    return Ok(1);
-                }
-            }
-            (StepVerb::Sleep { .. }, _) => {}
+/// Runs the step's command, stores its outcome, and returns its exit code.
+fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) -> StepResult<u8> {
+    let began = Instant::now();
+    let outcome = run_command(&request.name, argv, keep_result);
+    request.ran_ms = began.elapsed().as_millis() as u64;
+    let action = match &outcome {
+        Ok((0, value)) => Action::ValueJson(value.clone()),
+        Ok((code, _)) => {
+            // The end of the output reaches the alert.
+            let (name, run) = (&request.name, std::env::var("SCHED_RUN")?);
+            output::print_warning(&format!("step {name:?} has failed; `schedcli retry {run}` continues there"));
+            Action::Error(format!("exit code {code}"))
         }
-        Ok(0)
-    }
+        Err(error) => Action::Error(error.to_string()),
+    };
+    write(&mut request, action)?;
+    Ok(outcome?.0)
+}
 
-    /// Runs the step's command, stores its outcome, and returns its exit code.
-    async fn run(&mut self, argv: &[OsString], keep_result: bool) -> StepResult<u8> {
-        let began = Instant::now();
-        let outcome = run_command(&self.request.name, argv, keep_result);
-        self.request.ran_ms = began.elapsed().as_millis() as u64;
-        let action = match &outcome {
-            Ok((0, value)) => Action::ValueJson(value.clone()),
-            Ok((code, _)) => {
-                // The end of the output reaches the alert.
-                let (name, run) = (&self.request.name, std::env::var("SCHED_RUN")?);
-                output::print_warning(&format!("step {name:?} has failed; `schedcli retry {run}` continues there"));
-                Action::Error(format!("exit code {code}"))
-            }
-            Err(error) => Action::Error(error.to_string()),
-        };
-        self.write(action).await?;
-        Ok(outcome?.0)
+/// Sends a request until it gets a reply. If the worker or the cluster stays away, the lease or the time limit ends the script.
+fn write(request: &mut v1::WriteStepRequest, action: Action) -> StepResult<v1::WriteStepReply> {
+    let variable = std::env::var(STEPS_VARIABLE).unwrap_or_default();
+    let (ticket, path) = variable.split_once(':').ok_or(
+        "steps work only in a task's command, and not in a container, another step, or a run started without the cluster",
+    )?;
+    request.action = Some(action);
+    let mut bytes = format!("{ticket} {} ", *CALLER).into_bytes();
+    request.encode_length_delimited(&mut bytes)?;
+    if bytes.len() > STEP_REQUEST_BYTES_MAX {
+        return Err("the items are too large".into());
     }
-
-    /// Sends a request until it gets a reply. If the worker or the cluster stays away, the lease or the time limit ends the script.
-    async fn write(&mut self, action: Action) -> StepResult<v1::WriteStepReply> {
-        let variable = std::env::var(STEPS_VARIABLE).unwrap_or_default();
-        let (ticket, path) = variable.split_once(':').ok_or(
-            "steps work only in a task's command, and not in a container, another step, or a run started without the cluster",
-        )?;
-        self.request.action = Some(action);
-        let mut request = format!("{ticket} {} ", self.caller).into_bytes();
-        self.request.encode_length_delimited(&mut request)?;
-        if request.len() > STEP_REQUEST_BYTES_MAX {
-            return Err("the items are too large".into());
+    loop {
+        let socket = File::options().read(true).custom_flags(O_PATH).open(path).map_err(CliError::usage_of(path))?;
+        let reply = exchange(&socket, &bytes).unwrap_or_default();
+        if let Some(message) = reply.strip_prefix(b"-") {
+            return Err(String::from_utf8_lossy(message).into_owned().into());
         }
-        loop {
-            let socket =
-                File::options().read(true).custom_flags(O_PATH).open(path).map_err(CliError::usage_of(path))?;
-            let reply = exchange(&socket, &request).unwrap_or_default();
-            if let Some(message) = reply.strip_prefix(b"-") {
-                return Err(String::from_utf8_lossy(message).into_owned().into());
-            }
-            if let Some(Ok(reply)) = reply.strip_prefix(b"+").map(v1::WriteStepReply::decode_length_delimited) {
-                return Ok(reply);
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+        if let Some(Ok(reply)) = reply.strip_prefix(b"+").map(v1::WriteStepReply::decode_length_delimited) {
+            return Ok(reply);
         }
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 

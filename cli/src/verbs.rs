@@ -103,6 +103,7 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
         Verb::Export(export) if export.schema => {
             output::write(format!("{:#}\n", sched_document::file_schema()).as_bytes())
         }
+        Verb::Step(verb) => crate::step::execute(&verb),
         Verb::Context(verb) => contexts::run_context_command(&global, &verb),
         verb => {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -113,7 +114,6 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
                 verb @ Verb::Import(ImportArgs { verb: Some(ImportVerb::Undo), .. }) => runtime
                     .block_on(connect_and_execute(global, verb))
                     .or_else(|error| runtime.block_on(take_over::undo_without_cluster(error))),
-                Verb::Step(verb) => runtime.block_on(crate::step::execute(&verb)),
                 Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
                 verb => match parent_trace() {
                     Some(trace) => runtime.block_on(with_trace(trace, connect_and_execute(global, verb))),
