@@ -18,9 +18,9 @@ use sha2::{Digest as _, Sha256};
 use std::error::Error;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,13 +53,10 @@ impl StepServer {
         tasks: &mut JoinSet<()>,
     ) -> io::Result<Arc<Self>> {
         let key_path = dir.join("steps.key");
-        let mut key = fs::read(&key_path).unwrap_or_default();
-        if key.len() != 32 {
-            key = rand::random::<[u8; 32]>().into();
-            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(key_path)?;
-            file.write_all(&key)?;
-            // After a power failure, an unsynced key could consist of zeros.
-            file.sync_all()?;
+        let mut key = fs::read_to_string(&key_path).unwrap_or_default();
+        if key.len() != 64 {
+            key = HEXLOWER.encode(&rand::random::<[u8; 32]>());
+            sched_trust::replace_private_file(&key_path, &key, None).map_err(io::Error::other)?;
         }
         // The path through `/proc` fits into the 108 bytes of an address. The rename ensures that adopted commands always find a socket.
         let (folder, socket) = (File::open(dir)?, dir.join("steps.sock"));
@@ -68,7 +65,7 @@ impl StepServer {
         let listener = UnixListener::bind(&draft)?;
         fs::set_permissions(&draft, Permissions::from_mode(0o666))?;
         fs::rename(draft, &socket)?;
-        let server = Arc::new(Self { socket, key: hmac::Key::new(hmac::HMAC_SHA256, &key), dialer, attempts });
+        let server = Arc::new(Self { socket, key: hmac::Key::new(hmac::HMAC_SHA256, key.as_ref()), dialer, attempts });
         tasks.spawn(server.clone().listen(listener));
         Ok(server)
     }
