@@ -434,7 +434,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
 }
 
 /// Converts a step with its subtasks.
-pub fn step(step: Step, subtasks: Vec<Subtask>) -> v1::Step {
+pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
     let convert = |Subtask { run, outcome }| {
         let failed = |error| (v1::StepState::Failed, String::new(), error);
         let (state, result, error) = match outcome {
@@ -448,22 +448,21 @@ pub fn step(step: Step, subtasks: Vec<Subtask>) -> v1::Step {
         };
         v1::Subtask { run: Some(run_id(run)), state: state.into(), result, error }
     };
-    let Step { name, value, error, by, prompt, total, ended, failed, .. } = step;
     v1::Step {
-        name,
+        name: step.name,
         // Both enumerations have the same order on the wire, where 0 means unspecified.
         kind: step.kind as i32 + 1,
         state: step.state as i32 + 1,
-        value_json: value,
-        error,
-        by,
-        prompt,
+        value_json: step.value,
+        error: step.error,
+        by: step.by,
+        prompt: step.prompt,
         started_at_unix_ms: step.started_at.as_millis(),
         ended_at_unix_ms: step.ended_at.map(Timestamp::as_millis),
         until_unix_ms: step.until.map(Timestamp::as_millis),
-        total,
-        ended,
-        failed,
+        total: step.total,
+        ended: step.ended,
+        failed: step.failed,
         subtasks: subtasks.into_iter().map(convert).collect(),
     }
 }

@@ -53,13 +53,14 @@ pub(crate) async fn write(api: &CallerApi, call: v1::WriteStepRequest) -> Result
             check_count("calls", gather.calls.len(), SUBMIT_MANY_ITEMS_MAX)?;
             check_count("bytes of calls", gather.encoded_len(), CALL_VALUE_BYTES_MAX)?;
             let ((view, access), now) = (api.read(Call::WriteStep).await?, api.leader_time().await?);
-            let (parent, owned) = (find_run(&view, &access, run)?, api.clone());
+            let parent = find_run(&view, &access, run)?;
             StepAction::Gather(if read_step(&view, run, &name).is_some_and(|step| step.state != StepState::Retrying) {
                 // The subtasks exist, so only their number counts. Their tasks may be gone by now.
                 Gather { subtasks: vec![NewSubtask::default(); gather.calls.len()], ..Gather::default() }
             } else {
                 disk_guard::reject_if_disks_low(&api.leadership)?;
-                api.compute(move || read_gather(&owned, &view, &parent.namespace, &gather.calls, now)).await??
+                let gather = api.compute(move || read_gather(&view, &parent.namespace, &gather.calls, now)).await??;
+                Gather { default_quota: disk_guard::default_backlog_quota(&api.leadership), ..gather }
             })
         }
     };
@@ -67,13 +68,11 @@ pub(crate) async fn write(api: &CallerApi, call: v1::WriteStepRequest) -> Result
     let Reply::Step { step, must_suspend } = context.propose(api, command).await? else {
         return Err(key_reused_error());
     };
-    let subtasks = match &step {
-        Some(step) if step.total > 0 && step.state.is_closed() => {
-            step.read_subtasks(&api.replica.view(), run).or_stop()
-        }
-        _ => Vec::new(),
-    };
-    Ok(v1::WriteStepReply { step: step.map(|step| to_wire::step(*step, subtasks)), must_suspend })
+    let step = step.map(|step| match step.total {
+        1.. if step.state.is_closed() => to_wire::step(step.read_subtasks(&api.replica.view(), run).or_stop(), *step),
+        _ => to_wire::step(Vec::new(), *step),
+    });
+    Ok(v1::WriteStepReply { step, must_suspend })
 }
 
 fn read_step(view: &impl View, run: RunId, name: &str) -> Option<Step> {
@@ -93,13 +92,7 @@ fn check_value(name: &str, value: String) -> Result<String, Rejection> {
 }
 
 /// Validates the calls of a gather, and defines the jobs that do not exist yet.
-fn read_gather(
-    api: &CallerApi,
-    view: &impl View,
-    namespace: &str,
-    calls: &[v1::NewCall],
-    now: Timestamp,
-) -> Result<Gather, Rejection> {
+fn read_gather(view: &impl View, namespace: &str, calls: &[v1::NewCall], now: Timestamp) -> Result<Gather, Rejection> {
     let (mut new_jobs, mut tasks) = (Vec::new(), BTreeMap::new());
     let mut read = |wire: &v1::NewCall| {
         if wire.key.is_some() || wire.request_id.is_some() {
@@ -123,7 +116,7 @@ fn read_gather(
     };
     let subtasks = calls.iter().enumerate().map(|(index, wire)| read(wire).map_err(|error| error.at_index(index)));
     let subtasks = subtasks.collect::<Result<_, _>>()?;
-    Ok(Gather { subtasks, new_jobs, default_quota: disk_guard::default_backlog_quota(&api.leadership) })
+    Ok(Gather { subtasks, new_jobs, ..Gather::default() })
 }
 
 /// Reads the arguments of a call as the parameters of a task that is not a job.
@@ -144,17 +137,15 @@ pub(crate) async fn list(api: &CallerApi, call: v1::ListStepsRequest) -> Result<
     let (view, access) = api.read(Call::ListSteps).await?;
     let run = find_run(&view, &access, id)?;
     let read = move || {
-        let convert = |step: Step| {
-            let subtasks = step.read_subtasks(&view, id).or_stop();
-            show_step(to_wire::step(step, subtasks), &run, &access, call.brief)
-        };
-        Step::read_all(&view, &run).or_stop().into_iter().map(convert).collect()
+        let steps = Step::read_all(&view, &run).or_stop();
+        steps.into_iter().map(|step| show_step(&view, step, &run, &access, call.brief)).collect()
     };
     Ok(v1::ListStepsReply { steps: api.compute(read).await? })
 }
 
 /// Hides the values of a step that the caller may not see, and shortens the step for people if it `is_brief`.
-fn show_step(mut step: v1::Step, run: &Run, access: &Access, is_brief: bool) -> v1::Step {
+fn show_step(view: &impl View, step: Step, run: &Run, access: &Access, is_brief: bool) -> v1::Step {
+    let mut step = to_wire::step(step.read_subtasks(view, run.id).or_stop(), step);
     if is_brief {
         step.subtasks.sort_by_key(|subtask| (subtask.state() != v1::StepState::Failed, subtask.state));
         step.subtasks.truncate(BRIEF_SUBTASKS_MAX);
@@ -205,18 +196,12 @@ fn find_unfinished_run(
     let task = from_wire::task_ref(task)?;
     let id = resolve_task(view, access, &task)?;
     let (_, status) = task_and_status(view, id)?;
-    let number = match key {
-        Some(key) => {
-            validate_name("key", &key)?;
-            calls_with_key(view, id, &key)
-                .or_stop()
-                .iter()
-                .find(|run| !run.state.is_terminal())
-                .map(|run| run.id.number)
-        }
-        None => status.live.iter().min().copied(),
+    let run = if let Some(key) = key {
+        validate_name("key", &key)?;
+        calls_with_key(view, id, &key).or_stop().iter().find(|run| !run.state.is_terminal()).map(|run| run.id)
+    } else {
+        status.live.iter().min().map(|number| RunId::new(id, *number))
     };
     let advice = if status.job.is_some() { "give the run or the key of an unfinished call" } else { "start it first" };
-    let refusal = || Rejection::wrong_state(format!("task {task}"), "without a run for this answer", advice);
-    Ok(RunId::new(id, number.ok_or_else(refusal)?))
+    Ok(run.ok_or_else(|| Rejection::wrong_state(format!("task {task}"), "without a run for this answer", advice))?)
 }
