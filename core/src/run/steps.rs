@@ -183,11 +183,7 @@ pub struct RunSteps {
 impl StepState {
     /// Whether all attempts get the same outcome from the step.
     pub fn is_closed(self) -> bool {
-        self == Self::Finished || self.is_failure()
-    }
-
-    pub(crate) fn is_failure(self) -> bool {
-        matches!(self, Self::Failed | Self::TimedOut)
+        matches!(self, Self::Finished | Self::Failed | Self::TimedOut)
     }
 }
 
@@ -224,10 +220,7 @@ impl Step {
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn read_subtasks(&self, view: &impl View, run: RunId) -> Result<Vec<Subtask>, StorageFault> {
-        match self.total {
-            0 => Ok(Vec::new()),
-            total => keys::Subtask::with(run).with(&self.name).values(view, total as usize),
-        }
+        keys::Subtask::with(run).with(&self.name).values(view, self.total as usize)
     }
 
     /// Returns the size that the step and its subtasks count against [`crate::limits::STEPS_BYTES_MAX`].

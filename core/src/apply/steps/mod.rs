@@ -10,7 +10,7 @@ use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId};
 use crate::limits::{OPEN_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX};
-use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying};
+use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying, TimedOut};
 use crate::run::steps::{Step, StepAction, StepKind, invalid_step};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, keys};
@@ -36,7 +36,8 @@ pub(crate) fn write(
     }
     let (stored, now, kind) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now(), action.kind());
     let (mut run, mut step) = (old.clone(), stored.clone().unwrap_or_else(|| Step::new(name, kind)));
-    let after = |ms: u64| now.plus_millis(ms.cast_signed());
+    let after = |ms: u64| Some(now.plus_millis(ms.cast_signed()));
+    let opened = |step, until| Step { state: Open, started_at: now, ended_at: None, until, ..step };
     let ended = |step, ran_ms: u64| Step {
         started_at: now.plus_millis(ran_ms.cast_signed().saturating_neg()),
         ended_at: Some(now),
@@ -64,20 +65,13 @@ pub(crate) fn write(
             step = Step { state, error: error.clone(), ..ended(step, *ran_ms) };
         }
         _ if step.state == Answered => step = Step { state: Finished, ..ended(step, 0) },
-        _ if is_unopened || kind == StepKind::Run => {
-            step = Step { state: Open, started_at: now, ended_at: None, ..step };
-            match action {
-                StepAction::Sleep(ms) => step.until = Some(after(*ms)),
-                StepAction::Wait { timeout_ms, prompt, is_boolean } => {
-                    step.until = Some(after(*timeout_ms));
-                    step.prompt.clone_from(prompt);
-                    step.is_boolean = *is_boolean;
-                }
-                StepAction::Gather(gather) => ctx.start_subtasks(&old, &mut step, gather)?,
-                _ => {}
-            }
+        StepAction::Start => step = opened(step, None),
+        _ if !is_unopened => {}
+        StepAction::Sleep(ms) => step = opened(step, after(*ms)),
+        StepAction::Wait { timeout_ms, prompt, is_boolean } => {
+            step = Step { prompt: prompt.clone(), is_boolean: *is_boolean, ..opened(step, after(*timeout_ms)) };
         }
-        _ => {}
+        StepAction::Gather(gather) => step = ctx.start_subtasks(&old, opened(step, None), gather)?,
     }
     step.close_if_over(now);
     let steps = run.steps.get_or_insert_default();
@@ -187,7 +181,7 @@ impl ApplyContext<'_> {
         steps.unhandled.remove(&new.name);
         if new.suspends() {
             steps.open.insert(new.name.clone(), new.until);
-        } else if new.state.is_failure() && steps.unhandled.len() < OPEN_STEPS_MAX {
+        } else if matches!(new.state, Failed | TimedOut) && steps.unhandled.len() < OPEN_STEPS_MAX {
             steps.unhandled.insert(new.name.clone(), self.now());
         }
         self.put(&Key::Step(run.id, &new.name), new);

@@ -21,13 +21,13 @@ use crate::task::{OverlapPolicy, TaskState, TaskStatus};
 const CHECKED_ANCESTORS_MAX: usize = 8;
 
 impl ApplyContext<'_> {
-    /// Starts the subtasks of a new step, or the failed subtasks of a step that is retried. The caller must store `step`.
+    /// Starts the subtasks of a new step, or the failed subtasks of a step that is retried. The caller must store the returned step.
     pub(super) fn start_subtasks(
         &mut self,
         parent: &Run,
-        step: &mut Step,
+        mut step: Step,
         gather: &Gather,
-    ) -> Result<(), HandlerError> {
+    ) -> Result<Step, HandlerError> {
         self.require_entry_capacity()?;
         let mut earlier = step.read_subtasks(&self.staged, parent.id)?.into_iter();
         let (mut started, mut indexes, mut calls) = (Vec::new(), Vec::new(), Vec::new());
@@ -56,7 +56,7 @@ impl ApplyContext<'_> {
             self.put(&Key::Run(id), &Run { subtask: Some(Box::new(link)), ..self.listed_run(id)? });
             self.put(&Key::Subtask(parent.id, &step.name, index), &Subtask { run: id, outcome: Open });
         }
-        Ok(())
+        Ok(step)
     }
 
     /// Retries a subtask that has failed, unless someone else has done so. Returns `None` if a new run must replace the subtask.
