@@ -47,14 +47,14 @@ fn settle_task(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<
     let old = ctx.status(id)?;
     let run_again = || match old.runs_created {
         // The task was missed and has no run to retry, so trigger a new run.
-        0 => trigger_now(ctx, id, &[], None),
-        _ => retry(ctx, RunId::new(id, old.recent.health_run)),
+        0 => trigger_now(ctx, id, &[], None, None).map(drop),
+        _ => retry(ctx, RunId::new(id, old.recent.health_run)).map(drop),
     };
     match retries.then(run_again) {
         // Dismiss the task if no retry is wanted, or if the retry was rejected because the run was deleted. A rejected retry leaves the
         // state unchanged, so there is nothing to undo.
         None | Some(Err(HandlerError::Reject(_))) => {}
-        Some(retried) => return retried.map(|_| true),
+        Some(retried) => return retried.map(|()| true),
     }
     let mut status = old.clone();
     status.recent.failing_since = None;

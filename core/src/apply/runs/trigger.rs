@@ -3,7 +3,7 @@
 use super::NewRun;
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
 use crate::command::{CommandWithOrigin, Reply, SpoolAction};
-use crate::ids::{RequestKey, TaskId, TaskRef};
+use crate::ids::{RequestKey, RunId, TaskId, TaskRef};
 use crate::run::RunOrigin;
 use crate::run::reason::StopReason;
 
@@ -22,24 +22,31 @@ pub(crate) fn trigger(
         ctx.spool(action);
         return Ok(Reply::Run { run: None, task: id });
     }
-    trigger_now(ctx, id, params, item.request.clone())
+    Ok(Reply::Run { run: Some(trigger_now(ctx, id, params, item.request.clone(), None)?), task: id })
 }
 
+/// Creates a manual run. With a `parent`, it is a subtask, which never replaces another run.
 pub(crate) fn trigger_now(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
     params: &[(String, String)],
     request: Option<RequestKey>,
-) -> Result<Reply, HandlerError> {
+    parent: Option<RunId>,
+) -> Result<RunId, HandlerError> {
     let old = ctx.status(id)?;
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
     let origin = RunOrigin::Manual(request);
-    let place = ctx.manual_run_state(id, &old, &origin)?;
+    let place = match parent {
+        Some(parent) => ctx.place_subtask(parent, id, &old)?,
+        None => ctx.manual_run_state(id, &old, &origin)?,
+    };
     let mut status = old.clone();
     let new = NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
     let run = ctx.create_run(id, &mut status, new, place)?;
-    ctx.replace_runs(&mut status, run, StopReason::ReplacedManually)?;
+    if parent.is_none() {
+        ctx.replace_runs(&mut status, run, StopReason::ReplacedManually)?;
+    }
     ctx.update_task_state(&mut status, None);
     ctx.update_status(id, &old, &status)?;
-    Ok(Reply::Run { run: Some(run), task: id })
+    Ok(run)
 }

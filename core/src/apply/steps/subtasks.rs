@@ -3,8 +3,7 @@
 use crate::access::denied_error;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::jobs::enqueue::enqueue;
-use crate::apply::runs::retry::retry;
-use crate::apply::runs::{InitialRunState, NewRun};
+use crate::apply::runs::{InitialRunState, retry::retry, trigger::trigger_now};
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -43,7 +42,9 @@ impl ApplyContext<'_> {
             }
             self.check_subtask_allowed(parent, &new.call.job)?;
             if let Some(params) = &new.params {
-                started.push((index, self.start_manual_subtask(parent, &new.call.job, params)?));
+                let task = TaskRef::Name { namespace: parent.namespace.clone(), name: new.call.job.clone() };
+                let id = self.resolve_task_ref(&task)?;
+                started.push((index, trigger_now(self, id, params, None, Some(parent.id))?));
             } else {
                 indexes.push(index);
                 calls.push(new.call.clone());
@@ -121,24 +122,6 @@ impl ApplyContext<'_> {
             next = self.find_run(ancestor)?.and_then(|run| run.parent().or(run.subtask.map(|link| link.parent)));
         }
         Ok(self.place_run(id, status, &origin)?)
-    }
-
-    /// Creates a run of a task that is not a job.
-    fn start_manual_subtask(
-        &mut self,
-        parent: &Run,
-        name: &str,
-        params: &[(String, String)],
-    ) -> Result<RunId, HandlerError> {
-        let id =
-            self.resolve_task_ref(&TaskRef::Name { namespace: parent.namespace.clone(), name: name.to_owned() })?;
-        let (old, origin) = (self.status(id)?, RunOrigin::Manual(None));
-        let (mut status, place) = (old.clone(), self.place_subtask(parent.id, id, &old)?);
-        let new = NewRun { origin, scheduled_at: self.now(), params: params.to_vec(), inputs: Vec::new() };
-        let run = self.create_run(id, &mut status, new, place)?;
-        self.update_task_state(&mut status, None);
-        self.update_status(id, &old, &status)?;
-        Ok(run)
     }
 
     /// Remembers that a subtask has ended, or runs again. [`Self::count_subtasks`] follows after the command, when no handler holds a

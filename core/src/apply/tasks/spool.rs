@@ -58,11 +58,13 @@ fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> R
     ctx.trace = op.trace;
     let done = match &op.action {
         SpoolAction::Enqueue(id) => return enqueue(ctx, *id, next),
-        SpoolAction::Dequeue { kill, .. } => dequeue::dequeue_now(ctx, id, *kill),
-        SpoolAction::Trigger { params, request, .. } => trigger::trigger_now(ctx, id, params, request.clone()),
+        SpoolAction::Dequeue { kill, .. } => dequeue::dequeue_now(ctx, id, *kill).map(drop),
+        SpoolAction::Trigger { params, request, .. } => {
+            trigger::trigger_now(ctx, id, params, request.clone(), None).map(drop)
+        }
     };
     match done {
-        Ok(_) => Ok(()),
+        Ok(()) => Ok(()),
         // `dequeue_now` and `trigger_now` validate before they change anything, so there is nothing to roll back.
         Err(HandlerError::Reject(reject)) => {
             let Some(old) = ctx.find_status(id)? else {
