@@ -20,6 +20,7 @@ use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use strum::{IntoStaticStr, VariantArray};
 
 const HOUR_MS: i64 = 3_600_000;
 /// Time between two messages about a problem that stays open.
@@ -34,7 +35,7 @@ const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
 
 /// The kinds of problems, worst first. The discriminants are part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum ProblemKind {
@@ -58,16 +59,7 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 8] = [
-        Self::Cluster,
-        Self::Undelivered,
-        Self::Failing,
-        Self::Waiting,
-        Self::Missed,
-        Self::Slow,
-        Self::Queue,
-        Self::Approval,
-    ];
+    pub const ALL: [Self; 8] = *Self::VARIANTS.as_array().expect("checked at compile time");
     /// The kinds of problems that the leader detects by monitoring. Users cannot dismiss such a problem. It closes only when its cause is
     /// gone.
     pub const OBSERVED: [Self; 3] = [Self::Cluster, Self::Waiting, Self::Slow];
