@@ -340,7 +340,6 @@ impl ApplyContext<'_> {
         self.move_queue_count(old.and_then(Run::queue_counter), new.and_then(Run::queue_counter));
         self.update_child_counts(old, new)?;
         self.note_failure_of_job(old, new);
-        self.note_change_of_subtask(old, new);
         self.track_steps(old, new)?;
         self.track_call(old, new)?;
         self.update_group(old, new)

@@ -187,17 +187,6 @@ impl StepState {
     }
 }
 
-impl StepAction {
-    pub(crate) fn kind(&self) -> StepKind {
-        match self {
-            Self::Start | Self::Finish { .. } | Self::Fail { .. } => StepKind::Run,
-            Self::Sleep(_) => StepKind::Sleep,
-            Self::Wait { .. } => StepKind::Wait,
-            Self::Gather(_) => StepKind::Gather,
-        }
-    }
-}
-
 impl Step {
     /// Returns a step that has yet to be tried.
     pub(crate) fn new(name: &str, kind: StepKind) -> Self {

@@ -11,7 +11,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId};
 use crate::limits::{OPEN_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX};
 use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying, TimedOut};
-use crate::run::steps::{Step, StepAction, StepKind, invalid_step};
+use crate::run::steps::{Step, StepAction, StepKind, Subtask, SubtaskOutcome, invalid_step};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
@@ -28,13 +28,18 @@ pub(crate) fn write(
     action: &StepAction,
 ) -> Result<Reply, HandlerError> {
     let old = ctx.run_of_attempt(id, token)?;
+    let kind = match action {
+        StepAction::Start | StepAction::Finish { .. } | StepAction::Fail { .. } => StepKind::Run,
+        StepAction::Sleep(_) => StepKind::Sleep,
+        StepAction::Wait { .. } => StepKind::Wait,
+        StepAction::Gather(_) => StepKind::Gather,
+    };
     // A script that goes on after an open step has forgotten `set -e`. Only the jobs of applications have concurrent branches.
-    let is_sequential =
-        *action == StepAction::Start || action.kind() != StepKind::Run && old.application_queue().is_none();
+    let is_sequential = *action == StepAction::Start || kind != StepKind::Run && old.application_queue().is_none();
     if is_sequential && old.awaited_step().is_some_and(|(_, awaited)| awaited != name) {
         return Ok(Reply::Step { step: None, must_suspend: true });
     }
-    let (stored, now, kind) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now(), action.kind());
+    let (stored, now) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
     let (mut run, mut step) = (old.clone(), stored.clone().unwrap_or_else(|| Step::new(name, kind)));
     let after = |ms: u64| Some(now.plus_millis(ms.cast_signed()));
     let opened = |step, until| Step { state: Open, started_at: now, ended_at: None, until, ..step };
@@ -247,10 +252,16 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Updates the records that depend on a run's steps, after the run was written or deleted.
+    /// Updates the records that depend on a run's steps or on its outcome as a subtask, after the run was written or deleted.
     pub(crate) fn track_steps(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
-        let Some((old, steps)) = old.and_then(|old| Some((old, old.steps.as_ref()?))) else { return Ok(()) };
-        let live = new.filter(|new| !new.state.is_terminal()).and_then(|new| new.steps.as_ref());
+        let Some(old) = old else { return Ok(()) };
+        let live = new.filter(|new| !new.state.is_terminal());
+        if let Some(link) = old.subtask.as_deref().filter(|_| old.state.is_terminal() != live.is_none()) {
+            // The subtask has ended, or runs again. It is counted after the command, when no handler holds a changed status any more.
+            self.subtask_changes.push((link.clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
+        }
+        let Some(steps) = &old.steps else { return Ok(()) };
+        let live = live.and_then(|new| new.steps.as_ref());
         for name in steps.open.keys().filter(|name| live.is_none_or(|live| !live.open.contains_key(*name))) {
             let Step { by, value, .. } = self.get(&Key::Step(old.id, name))?.unwrap_or_default();
             let ending = Incident::Answered { run: old.id, by, is_no: value == "false" };

@@ -124,17 +124,6 @@ impl ApplyContext<'_> {
         Ok(self.place_run(id, status, &origin)?)
     }
 
-    /// Remembers that a subtask has ended, or runs again. [`Self::count_subtasks`] follows after the command, when no handler holds a
-    /// changed status any more.
-    pub(crate) fn note_change_of_subtask(&mut self, old: Option<&Run>, new: Option<&Run>) {
-        if let Some(old) = old
-            && let Some(link) = &old.subtask
-            && old.state.is_terminal() != new.is_none_or(|new| new.state.is_terminal())
-        {
-            self.subtask_changes.push(((**link).clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
-        }
-    }
-
     /// Copies the collected outcomes of subtasks to their steps, and closes the steps whose last subtask has ended.
     pub(crate) fn count_subtasks(&mut self) -> Result<(), StorageFault> {
         let changes = std::mem::take(&mut self.subtask_changes);
