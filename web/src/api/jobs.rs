@@ -86,29 +86,20 @@ async fn enqueue(input: &ParsedRequest) -> HandlerResult {
     Ok(json_response(&input.call_grpc(v1::EnqueueRequest { request, namespace, calls }).await?))
 }
 
-pub(super) fn to_messages(
-    calls: Vec<Object<NewCall>>,
-    scope: &RequestScope<'_>,
-) -> Result<Vec<v1::NewCall>, Rejection> {
-    calls
-        .into_iter()
-        .enumerate()
-        .map(|(index, call)| call.0.into_message(scope).map_err(|e| e.at_index(index)))
-        .collect()
+pub(super) fn to_messages(calls: Vec<NewCall>, scope: &RequestScope<'_>) -> Result<Vec<v1::NewCall>, Rejection> {
+    (0..).zip(calls).map(|(index, call)| call.into_message(scope).map_err(|error| error.at_index(index))).collect()
 }
 
-pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<Object<NewCall>>, ParseError> {
+pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<NewCall>, ParseError> {
     // Count the calls first, because a parsed call can take far more memory than its text.
     let written = Vec::from_iter(raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1));
     if written.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!("expected at most {SUBMIT_MANY_ITEMS_MAX} calls");
         return Err(ParseError { field: String::new(), problem, is_malformed: false });
     }
-    let mut calls: Vec<Object<NewCall>> = raw_json::parse(json)?;
-    for (Object(call), object) in calls.iter_mut().zip(written) {
-        call.raw_args = raw_json::member(object, "args").unwrap_or_default().to_vec();
-    }
-    Ok(calls)
+    let calls: Vec<Object<NewCall>> = raw_json::parse(json)?;
+    let args = written.into_iter().map(|object| raw_json::member(object, "args").unwrap_or_default().to_vec());
+    Ok(calls.into_iter().zip(args).map(|(Object(call), raw_args)| NewCall { raw_args, ..call }).collect())
 }
 
 impl NewCall {
