@@ -151,8 +151,9 @@ class Client:
 
     def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None:
         """Answers a wait of a run (``"42:3"``). With ``key``, ``subject`` is the job whose call gets the answer."""
-        path = f"{_run_path(subject)}/answer" if key is None else f"{self._task_path(subject, '/answer')}&{urlencode({'key': key})}"
-        for warning in self.request("POST", path, {"name": name, "value": codec_of(Any).encode("value", value)}).get("warnings", ()):
+        path = f"{_run_path(subject)}/answer" if key is None else self._task_path(subject, "/answer")
+        reply = self.request("POST", path, {"name": name, "key": key, "value": codec_of(Any).encode("value", value)})
+        for warning in reply.get("warnings", ()):
             log.warning("%s", warning)
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:

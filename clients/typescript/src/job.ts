@@ -104,7 +104,7 @@ export interface Backend {
   send(calls: string[]): Promise<string[]>;
   handle(job: AnyJob, id: string): Handle<unknown>;
   find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined>;
-  answer(job: AnyJob, key: string | undefined, body: string): Promise<unknown>;
+  answer(job: AnyJob, body: string): Promise<unknown>;
   /** Creates or replaces the task with this name. Without a document, dequeues the task if it exists. */
   putTask(name: string, task?: TaskDocument): Promise<void>;
 }
@@ -177,7 +177,7 @@ export class Job<Args, Result> {
   /** Like `handle.answer`, for the unfinished call with this key. Without a key, it answers the job's oldest periodic run. */
   async answer(name: string, value: unknown, options: { key?: string } = {}): Promise<void> {
     this.#checkCallOptions(options, ["key"]);
-    await this.#app.backend.answer(this, options.key, await encodeValue(JSON.stringify({ name }), value));
+    await this.#app.backend.answer(this, await encodeValue(JSON.stringify({ name, key: options.key }), value));
   }
 
   async #send(list: Args[], encoded: (string | undefined)[], options: EnqueueOptions): Promise<Handle<Result>[]> {

@@ -159,8 +159,8 @@ export function fakeQueue(app: App): FakeQueue {
       });
     },
     find: async (job, key) => calls.findLast((call) => call.job.name === job.name && call.options.key === key),
-    async answer(job, key, body) {
-      const { name, value } = JSON.parse(body);
+    async answer(job, body) {
+      const { name, key, value } = JSON.parse(body);
       const call = calls.find((call) => call.job.name === job.name && call.isWaiting && (key === undefined || call.options.key === key));
       if (!call) throw new RangeError(`the fake queue has no such waiting call of ${job.name}`);
       return call.answer(name, value);

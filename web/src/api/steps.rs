@@ -24,7 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
             .body::<NewStep>()
             .with_body_kind(BodyKind::Unparsed),
         takes_answer(route!(POST "/runs/{run}/answer" [Answer] answer_run => v1::RunReply, "Answers a wait of a run")),
-        takes_answer(route!(POST "/tasks/{task}/answer" [Answer] answer_task(query: CallKey) => v1::RunReply,
+        takes_answer(route!(POST "/tasks/{task}/answer" [Answer] answer_task => v1::RunReply,
             "Answers a wait of the oldest unfinished run of a task")),
     ]
 }
@@ -69,10 +69,6 @@ struct Answer {
     #[serde(rename = "value")]
     #[schemars(with = "Value")]
     _value: IgnoredAny,
-}
-
-#[derive(Deserialize, JsonSchema)]
-struct CallKey {
     /// For a job: the key of the call that gets the answer
     key: Option<String>,
 }
@@ -122,13 +118,12 @@ async fn answer_run(input: &ParsedRequest) -> HandlerResult {
     answer(input, v1::AnswerRequest { run: Some(input.path_run()?), ..Default::default() }).await
 }
 
-async fn answer_task(input: &ParsedRequest, CallKey { key }: CallKey) -> HandlerResult {
-    answer(input, v1::AnswerRequest { task: Some(input.path_task()), key, ..Default::default() }).await
+async fn answer_task(input: &ParsedRequest) -> HandlerResult {
+    answer(input, v1::AnswerRequest { task: Some(input.path_task()), ..Default::default() }).await
 }
 
 async fn answer(input: &ParsedRequest, target: v1::AnswerRequest) -> HandlerResult {
-    let parse =
-        |json: &[u8]| Ok((raw_json::parse::<Object<Answer>>(json)?.0.name, raw_value(json)?.unwrap_or_default()));
-    let (name, value_json) = input.take_body(parse).await?;
-    Ok(json_response(&input.call_grpc(v1::AnswerRequest { name, value_json, ..target }).await?))
+    let parse = |json: &[u8]| Ok((raw_json::parse::<Object<Answer>>(json)?.0, raw_value(json)?.unwrap_or_default()));
+    let (Answer { name, key, .. }, value_json) = input.take_body(parse).await?;
+    Ok(json_response(&input.call_grpc(v1::AnswerRequest { name, key, value_json, ..target }).await?))
 }

@@ -62,8 +62,8 @@ export class ClusterBackend implements Backend {
     return this.transport.call({ method: body ? "POST" : "GET", path, body }, { tryMs });
   }
 
-  answer(job: AnyJob, key: string | undefined, body: string): Promise<unknown> {
-    return sendAnswer(this.transport, this.transport.inNamespace(`/tasks/${job.taskName}/answer`, key === undefined ? {} : { key }), body);
+  answer(job: AnyJob, body: string): Promise<unknown> {
+    return sendAnswer(this.transport, this.transport.inNamespace(`/tasks/${job.taskName}/answer`), body);
   }
 
   async find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined> {
