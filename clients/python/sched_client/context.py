@@ -106,8 +106,6 @@ class Context:
         self.worker = worker
         self._report = report
         self._last_output = ""
-        # The answers that a test has given to a captured call.
-        self._answers: dict[str, Any] = start.get("answers", {})
         # If the attempt fails, the next one gets this as its `last_result`.
         self._result_of_failure: Any = None
 

@@ -48,8 +48,8 @@ class Replay:
     #: Whether this process runs the jobs of a worker.
     is_in_worker = False
 
-    def __init__(self, context: Context, must_stop: Callable[[], bool] = bool) -> None:
-        self.context, self._must_stop = context, must_stop
+    def __init__(self, context: Context, must_stop: Callable[[], bool] = bool, answers: Mapping[str, Any] = ANSWERS) -> None:
+        self.context, self._must_stop, self._answers = context, must_stop, answers
         self._names: set[str] = set()
         self._running: list[str] = []
         # Number of coroutines that are in a step, and may continue after it.
@@ -138,9 +138,9 @@ class Replay:
     def write(self, body: dict[str, Any], calls: Sequence[Call[Any]] = ()) -> Any:
         """Returns the stored step, or ends the attempt if it is open. Without a cluster, there is one try, and time is skipped."""
         if "timeout" in body:
-            if body["name"] not in (answers := ANSWERS | self.context._answers):
+            if body["name"] not in self._answers:
                 return {"state": "timed_out"}
-            body["value"] = answers[body["name"]]
+            body["value"] = self._answers[body["name"]]
         subtasks = []
         for index, call in enumerate(calls):
             context = local_context(f"{self.context.run}/{body['name']}/{index}", headers=body["calls"][index].get("headers", {}))
@@ -190,14 +190,14 @@ class ClusterReplay(Replay):
             time.sleep(PAUSE_MAX)
 
 
-def execute(call: Call[Any], context: Context) -> Any:
+def execute(call: Call[Any], context: Context, answers: Mapping[str, Any] = ANSWERS) -> Any:
     """Runs a call in this process, with its steps in memory, and returns its encoded result."""
 
     def run() -> Any:
         context.job, context._retry_on = call.job.name, call.job._retry_on
         CURRENT.set(context)
         KEY.set("")
-        with around(call.job.app._hooks.attempt, context), Replay(context):
+        with around(call.job.app._hooks.attempt, context), Replay(context, answers=answers):
             value = call.job._bind(call.document["args"])()
             if inspect.iscoroutine(value):
                 # The test's thread may already run an event loop.

@@ -45,7 +45,7 @@ class Queue:
         for number, call in enumerate(self.calls, 1):
             if (run := self._runs[id := f"1:{number}"]).state == "PENDING":
                 run.update(state="FAILED", reason="it has not returned")
-                run.update(result=execute(call, local_context(id, try_number, **run)), state="FINISHED")
+                run.update(result=execute(call, local_context(id, try_number, **run), ANSWERS | run.answers), state="FINISHED")
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
         ids = []
