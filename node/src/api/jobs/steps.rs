@@ -164,19 +164,15 @@ fn show_step(view: &impl View, step: Step, run: &Run, access: &Access, is_brief:
 }
 
 pub(crate) async fn answer(api: &CallerApi, mut call: v1::AnswerRequest) -> Result<v1::RunReply, ApiError> {
-    let (context, name) = (api.take_request_key(&mut call)?, call.name);
+    let (context, name) = (api.take_request_key(&mut call)?, call.name.clone());
     validate_name("name", &name)?;
-    let value = check_value(&name, call.value_json)?;
+    let value = check_value(&name, call.value_json.clone())?;
     let (view, access) = api.read(Call::Answer).await?;
     if let Some(reply) = context.reply_for_repeated_request(&view, Call::Answer)? {
         return run_reply(&reply);
     }
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let run = match (call.run, call.task, call.key) {
-        (run, None, None) => from_wire::run_id(run)?,
-        (None, task, key) => find_unfinished_run(&view, &access, task, key)?,
-        _ => Err(Rejection::invalid("run", "is given beside a task or key; expected one of them"))?,
-    };
+    let run = find_answered_run(&view, &access, call)?;
     let mut reply = run_reply(&context.propose(api, Command::Answer { run, name: name.clone(), value }).await?)?;
     if read_step(&api.replica.view(), run, &name).is_some_and(|step| step.state == StepState::Answered) {
         reply.warnings.push(format!("run {run} has not asked for {name:?} yet; the answer is kept until it does"));
@@ -186,17 +182,16 @@ pub(crate) async fn answer(api: &CallerApi, mut call: v1::AnswerRequest) -> Resu
     Ok(reply)
 }
 
-/// Returns the oldest unfinished run of a task, or its oldest unfinished call with the key.
-fn find_unfinished_run(
-    view: &impl View,
-    access: &Access,
-    task: Option<v1::TaskRef>,
-    key: Option<String>,
-) -> Result<RunId, ApiError> {
-    let task = from_wire::task_ref(task)?;
+/// Returns the run that an answer names, or the oldest unfinished run of its task, or the oldest unfinished call with its key.
+fn find_answered_run(view: &impl View, access: &Access, call: v1::AnswerRequest) -> Result<RunId, ApiError> {
+    let task = match (call.run, call.task, &call.key) {
+        (run, None, None) => return Ok(from_wire::run_id(run)?),
+        (None, task, _) => from_wire::task_ref(task)?,
+        _ => Err(Rejection::invalid("run", "is given beside a task or key; expected one of them"))?,
+    };
     let id = resolve_task(view, access, &task)?;
     let (_, status) = task_and_status(view, id)?;
-    let run = if let Some(key) = key {
+    let run = if let Some(key) = call.key {
         validate_name("key", &key)?;
         calls_with_key(view, id, &key).or_stop().iter().find(|run| !run.state.is_terminal()).map(|run| run.id)
     } else {
