@@ -236,20 +236,15 @@ impl ApplyContext<'_> {
 
     /// Opens a problem for a wait that has a prompt.
     fn ask_for_approval(&mut self, run: &Run, step: &Step) -> Result<(), StorageFault> {
+        let Some(until) = step.until.filter(|_| !step.prompt.is_empty()) else { return Ok(()) };
         let id = ProblemId::for_approval(run, &step.name);
-        match step.until.filter(|_| !step.prompt.is_empty()) {
-            Some(until) if Problem::read(&self.staged, &id)?.is_none() && self.has_room_for_problem(&id)? => {
-                let incident = Incident::Asks {
-                    step: step.name.clone(),
-                    prompt: step.prompt.clone(),
-                    key: run.call_key().map(str::to_owned),
-                    until,
-                };
-                let report = Report::for_run(&self.staged, run, incident)?;
-                self.open_problem(id, |_| report)
-            }
-            _ => Ok(()),
+        if Problem::read(&self.staged, &id)?.is_some() || !self.has_room_for_problem(&id)? {
+            return Ok(());
         }
+        let key = run.call_key().map(str::to_owned);
+        let incident = Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
+        let report = Report::for_run(&self.staged, run, incident)?;
+        self.open_problem(id, |_| report)
     }
 
     /// Updates the records that depend on a run's steps or on its outcome as a subtask, after the run was written or deleted.
