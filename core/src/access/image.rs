@@ -17,6 +17,7 @@ pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
 /// Expands a short image name as container engines do. For example, `alpine` becomes `docker.io/library/alpine`.
 fn qualify_image_name(image: &str) -> String {
     match image.split_once('/') {
+        Some(("index.docker.io", name)) => qualify_image_name(&format!("docker.io/{name}")),
         Some(("docker.io", name)) if !name.is_empty() && !name.contains('/') => format!("docker.io/library/{name}"),
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => image.to_owned(),
         Some(_) => format!("docker.io/{image}"),
@@ -51,6 +52,9 @@ mod tests {
             ("alpine", "docker.io/library/alpine:3", true),
             ("alpine", "docker.io/alpine:3", true),
             ("docker.io/", "acme/backup", true),
+            ("alpine", "index.docker.io/alpine:3", true),
+            ("index.docker.io/acme/", "acme/backup", true),
+            ("docker.io/", "index.docker.io.evil.example/alpine", false),
             ("docker.io/library/", "alpine", true),
             ("acme/", "docker.io/acme/backup", true),
             ("acme/", "evil.example/acme/backup", false),
