@@ -567,9 +567,7 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
     if last != Some(&AttemptEnd::Failure) {
         return;
     }
-    let reason = run.reason.to_string();
-    // The numbers in "try 1 of 3 failed: " are not exit codes.
-    let cause = reason.split_once(" failed: ").map_or(reason.as_str(), |(_, cause)| cause);
+    let cause = run.reason.reported_message().unwrap_or_default();
     let is_new = |code: &i32| !cause.split([' ', ',', ':', ';', '(', ')']).any(|word| word.parse::<i32>() == Ok(*code));
     if let Some(code) = run.exit_code.filter(is_new) {
         lines.push(format!("Its last attempt ended with code {code}."));
