@@ -3,6 +3,7 @@
 use super::{ADMIN_NAME, LEADER_NAME, Person, Rights, Role};
 use crate::error::Rejection;
 use crate::limits;
+use crate::tables::Key;
 use crate::task::validate;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -108,6 +109,12 @@ impl NewToken {
 }
 
 impl AccessToken {
+    /// Returns the token's entries in the indexes by expiry time and by person.
+    pub(crate) fn index_keys(&self, id: u64) -> impl Iterator<Item = Key<'_>> {
+        let person = self.person.as_ref().map(|person| Key::PersonToken(&person.provider, &person.subject, id));
+        self.expires_at.map(|at| Key::TokenExpiry(at, id)).into_iter().chain(person)
+    }
+
     /// Whether the token has expired.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at.is_some_and(|at| at <= now)

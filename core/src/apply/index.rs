@@ -141,7 +141,7 @@ pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
 }
 
 /// Returns a task's keys in the index that records which tasks use each calendar.
-fn calendar_use_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
+pub(crate) fn calendar_use_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
     calendars_in_use(status).iter().map(|name| Key::CalendarUse(&status.namespace, name, id)).collect()
 }
 

@@ -12,7 +12,7 @@ mod configure;
 mod ctx;
 pub(crate) mod dependencies;
 mod history;
-mod index;
+pub(crate) mod index;
 mod jobs;
 mod requests;
 mod runs;
@@ -39,11 +39,6 @@ use runs::{assign, backfill, cancel, children, complete, due, queue, resolve, re
 use tasks::{calendar, dequeue, fire, move_task, pause, search, spool, submit, update};
 pub use workers::session::decide_held_attempt_action;
 use workers::{session, worker};
-
-pub(crate) use index::{
-    failed_in_queue_key, job_key, local_task_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key,
-    task_index_key, task_list_sort_times,
-};
 
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
 ///

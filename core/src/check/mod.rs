@@ -1,4 +1,4 @@
-//! Checks the invariants of the state, with one function per invariant. The check reads the whole state. Tests, the simulation and
+//! Checks the invariants of the state. The check reads the whole state. Tests, the simulation and
 //! operators run it.
 //!
 //! Indexes and counters are derived from the records, so most checks recompute them and compare the result with the stored values. A
@@ -10,10 +10,7 @@ pub use audit::check_audit;
 
 use crate::access::{AccessToken, ClusterKeyRecord, Namespace, Principal, Provider, Secret};
 use crate::alerts::problem::{Problem, ProblemKind};
-use crate::apply::{
-    failed_in_queue_key, job_key, local_task_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key,
-    task_index_key, task_list_sort_times,
-};
+use crate::apply::index;
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::command::SpoolOp;
 use crate::error::StorageFault;
@@ -38,10 +35,18 @@ use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use crate::workers::session::{AbsentWorker, Session};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Debug, Display};
 
-/// All records of a state, decoded.
+/// A table, and an encoded key in it.
+type StoredKey = (Table, Vec<u8>);
+
+fn stored_key(key: &Key<'_>) -> StoredKey {
+    (key.table(), key.encode())
+}
+
+/// Checks the invariants of a state as it changes. The checker keeps a decoded copy of the state, so it only needs to read the changes.
 #[derive(Clone, PartialEq, Default)]
-struct State {
+pub struct Checker {
     meta: SchedulerMetadata,
     tasks: BTreeMap<TaskId, Task>,
     statuses: BTreeMap<TaskId, TaskStatus>,
@@ -54,12 +59,11 @@ struct State {
     start_logs: BTreeMap<Vec<u8>, StartLog>,
     queues: BTreeMap<Vec<u8>, QueueCounts>,
     calendars: BTreeMap<Vec<u8>, Calendar>,
-    calendar_counts: BTreeMap<Vec<u8>, u64>,
+    /// The numbers of calendars and tasks, and the bytes of calls, in each namespace.
+    usage: BTreeMap<StoredKey, u64>,
     tokens: BTreeMap<u64, AccessToken>,
-    task_counts: BTreeMap<Vec<u8>, u64>,
     lanes: BTreeMap<(TaskId, u64), Lane>,
     causes: BTreeMap<(TaskId, u32), FailureCause>,
-    backlog_bytes: BTreeMap<Vec<u8>, u64>,
     call_keys: BTreeMap<Vec<u8>, Vec<u64>>,
     steps: BTreeMap<Vec<u8>, Step>,
     subtasks: BTreeMap<Vec<u8>, Subtask>,
@@ -89,15 +93,9 @@ fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
             }
         }
     }
-    if counts != meta.problems {
-        findings.push(format!("counters of problems are {:?}, expected {counts:?}", meta.problems));
-    }
+    compare(&mut findings, "counters of problems", meta.problems, counts);
     Ok(findings)
 }
-
-/// Checks the invariants of a state as it changes. The checker keeps its own copy of the state, so it only needs to read the changes.
-#[derive(Clone, PartialEq, Default)]
-pub struct Checker(State);
 
 impl Checker {
     /// Reads a state.
@@ -105,7 +103,21 @@ impl Checker {
     /// # Errors
     /// Fails if the tables cannot be read or a record cannot be decoded.
     pub fn read(view: &impl View) -> Result<Self, StorageFault> {
-        State::read(view).map(Self)
+        let mut state = Self::default();
+        for table in Table::ALL.into_iter().filter(|table| !UNCHECKED_TABLES.contains(table)) {
+            // A payload can have a megabyte, so read only a few at a time.
+            let page_size = if table == Table::Payloads { 16 } else { 1024 };
+            let mut next = Some(Vec::new());
+            while let Some(from) = next {
+                // 2048 bytes of `0xff` sort after every key, because all keys are shorter than that.
+                let page = view.scan(table, &from, &[0xff; 2048], page_size)?;
+                for (key, value) in &page {
+                    state.set(table, key, Some(value))?;
+                }
+                next = page.get(page_size - 1).map(|(last, _)| [last.as_slice(), &[0]].concat());
+            }
+        }
+        Ok(state)
     }
 
     /// Applies a change to the checker's copy of the state. `before` is the state before the change. It is needed to find the keys in a
@@ -115,11 +127,11 @@ impl Checker {
     /// Fails if the tables cannot be read or a record cannot be decoded.
     pub fn apply_change(&mut self, before: &impl View, change: &Change) -> Result<(), StorageFault> {
         match change {
-            Change::Put { table, key, value } => self.0.set(*table, key, Some(value)),
-            Change::Delete { table, key } => self.0.set(*table, key, None),
+            Change::Put { table, key, value } => self.set(*table, key, Some(value)),
+            Change::Delete { table, key } => self.set(*table, key, None),
             Change::DeleteRange { table, from, to } => {
                 let gone = before.scan(*table, from, to, usize::MAX)?;
-                gone.iter().try_for_each(|(key, _)| self.0.set(*table, key, None))
+                gone.iter().try_for_each(|(key, _)| self.set(*table, key, None))
             }
         }
     }
@@ -128,98 +140,111 @@ impl Checker {
     pub fn findings(&self) -> Vec<String> {
         let mut findings = Vec::new();
         for invariant in INVARIANTS {
-            invariant(&self.0, &mut findings);
+            invariant(self, &mut findings);
         }
         findings
     }
 }
 
-type Invariant = fn(&State, &mut Vec<String>);
+/// Adds a finding if a stored value differs from the value that the records imply.
+fn compare<T: PartialEq + Debug>(findings: &mut Vec<String>, what: impl Display, stored: T, expected: T) {
+    if stored != expected {
+        findings.push(format!("{what}: {stored:?}, expected {expected:?}"));
+    }
+}
 
-const INVARIANTS: [Invariant; 33] = [
+type Invariant = fn(&Checker, &mut Vec<String>);
+
+const INVARIANTS: [Invariant; 18] = [
     indexes_match_records,
+    steps_match_their_runs,
     counters_match_records,
-    tasks_list_their_unfinished_runs,
-    tasks_list_their_lost_runs,
-    tasks_list_their_yielding_runs,
+    tasks_list_their_runs,
     parents_count_their_children,
     children_wait_only_for_a_reason,
-    retention_reaches_every_ended_run,
     tasks_count_their_outcome_records,
-    deferred_runs_wait_for_a_live_run,
-    task_states_fit_their_runs,
-    due_runs_of_paused_tasks_are_paused,
-    assigned_runs_have_a_session,
+    runs_fit_their_states,
+    tasks_fit_their_states,
     journals_belong_to_one_session,
-    tokens_list_their_absent_workers,
     spool_has_no_gaps,
-    revisions_belong_to_a_task,
-    names_belong_to_one_task,
     group_counters_match_runs,
-    start_logs_expire,
     queues_count_their_jobs,
-    upstreams_list_waiting_tasks,
-    needs_are_indexed_and_hold_runs_back,
-    tasks_list_the_runs_to_follow,
-    calendars_list_their_tasks,
-    sources_have_a_status,
-    task_list_indexes_match_tasks,
-    access_records_are_indexed,
-    namespaces_count_their_tasks,
+    revisions_belong_to_a_task,
+    namespaces_count_their_usage,
     jobs_count_their_calls,
     jobs_leave_no_work_undone,
     keys_list_their_calls,
-    steps_match_their_runs,
 ];
 
-/// Checks that each task and run has exactly the index entries that follow from its record, and that each label is indexed. Large
-/// arguments and results of calls are checked like index entries.
-fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
+/// Returns the keys that follow from the records: all index entries, and the records that exist only as a part of another record.
+fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
+    let mut derived = Vec::new();
+    for (&id, status) in &state.statuses {
+        derived.extend(index::task_index_key(id, status));
+        derived.extend(index::task_expiry_key(id, status));
+        derived.extend(index::failed_in_queue_key(id, status));
+        derived.extend(index::job_key(id, status));
+        derived.extend(index::local_task_key(id, status));
+        derived.extend(index::needed_by_keys(id, status));
+        derived.extend(index::calendar_use_keys(id, status));
+        derived.extend(status.to_follow.clone().map(|number| Key::Followed(id, number)));
+        if status.state != TaskState::Spooled {
+            derived.extend(status.waits_for.iter().map(|upstream| Key::Dependent(*upstream, id)));
+        }
+        for (list, at) in TaskList::ALL.into_iter().zip(index::task_list_sort_times(status)) {
+            for namespace in [None, Some(status.namespace.as_str())] {
+                derived.extend(at.map(|at| Key::Listed(list, namespace, at, id)));
+            }
+        }
+        let Some(Task { spec, .. }) = state.tasks.get(&id) else { continue };
+        derived.extend(spec.labels.iter().map(|(label, value)| Key::Label(&spec.namespace, label, value, id)));
+        if status.state != TaskState::Terminated {
+            derived.extend(spec.name.iter().map(|name| Key::Name(&spec.namespace, name)));
+        }
+    }
+    for (&id, run) in &state.runs {
+        derived.extend(index::run_index_keys(run).into_iter().flatten());
+        derived.extend(index::need_keys(run));
+        derived.extend(run.has_arguments_record().then_some(Key::Arguments(id)));
+        derived.extend(run.call.iter().filter(|call| call.has_large_result).map(|_| Key::LargeResult(id)));
+    }
+    for AbsentWorker { since, session } in state.absent.values() {
+        if let Principal::Token(id) = session.principal {
+            derived.push(Key::AbsentOfToken(id, *since, &session.worker));
+        }
+    }
+    for (key, log) in &state.start_logs {
+        derived.extend(
+            keys::StartLog::decode(key)
+                .map(|(namespace, group)| Key::StartLogExpiry(log.expires_at(), namespace, group)),
+        );
+    }
+    for (key, _) in state.calendars.iter().filter(|(_, calendar)| calendar.spec.source.is_some()) {
+        derived.extend(keys::Calendar::decode(key).map(|(namespace, name)| Key::SourceStatus(namespace, name)));
+    }
+    for (&id, token) in &state.tokens {
+        derived.extend(token.index_keys(id));
+    }
+    derived
+}
+
+/// Checks that the tables hold exactly the [`derived_keys`], and that no two tasks have the same name.
+fn indexes_match_records(state: &Checker, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
-    let mut expect = |key: Key<'_>, what: String| {
-        expected.insert((key.table(), key.encode()));
-        if !state.index(key.table()).contains(&key.encode()) {
-            findings.push(format!("{what} is missing from table {}", key.table().name()));
+    for key in derived_keys(state) {
+        if !state.contains(&key) {
+            findings.push(format!("{key:?} is missing from table {}", key.table().name()));
         }
-    };
-    for (id, status) in &state.statuses {
-        for key in task_index_key(*id, status)
-            .into_iter()
-            .chain(task_expiry_key(*id, status))
-            .chain(failed_in_queue_key(*id, status))
-            .chain(job_key(*id, status))
-            .chain(local_task_key(*id, status))
-        {
-            expect(key, format!("task {id}"));
+        if !expected.insert(stored_key(&key)) && key.table() == Table::Names {
+            findings.push(format!("{key:?} belongs to two tasks"));
         }
     }
-    for (id, run) in &state.runs {
-        let arguments = run.has_arguments_record().then_some(Key::Arguments(*id));
-        let result = run.call.as_ref().and_then(|call| call.has_large_result.then_some(Key::LargeResult(*id)));
-        for key in run_index_keys(run).into_iter().chain([arguments, result]).flatten() {
-            expect(key, format!("run {id}"));
-        }
-    }
-    for (id, task) in &state.tasks {
-        for (label, value) in &task.spec.labels {
-            expect(Key::Label(&task.spec.namespace, label, value, *id), format!("label {label} of task {id}"));
-        }
-    }
-    for table in [
-        Table::Waiting,
-        Table::Ready,
-        Table::Running,
-        Table::Ended,
-        Table::Groups,
-        Table::Calls,
-        Table::Backlog,
-        Table::Payloads,
-    ] {
-        // In the table `Groups`, check only the entries for blocked runs, because other invariants cover the remaining entries.
-        for key in
-            state.index(table).iter().filter(|key| table != Table::Groups || keys::Blocked::decode(key).is_some())
-        {
-            if !expected.contains(&(table, key.clone())) {
+    for table in Table::ALL {
+        for key in state.index(table) {
+            if let None | Some(Kind::NameEntry | Kind::Payload | Kind::FollowedRun | Kind::SourceStatus) =
+                record_kind(table, key)
+                && !expected.contains(&(table, key.clone()))
+            {
                 findings.push(format!("table {} has entry {key:02x?}, which belongs to no record", table.name()));
             }
         }
@@ -228,7 +253,7 @@ fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
 
 /// Checks that each step belongs to a run that counts it, that a gather counts its subtasks, and that no run waits for something that is
 /// over.
-fn steps_match_their_runs(state: &State, findings: &mut Vec<String>) {
+fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
     let mut records = 0;
     for (id, run, summary) in state.runs.iter().filter_map(|(id, run)| Some((*id, run, run.steps.as_ref()?))) {
         let (mut count, mut bytes, mut open) = (0, 0, BTreeMap::new());
@@ -256,18 +281,20 @@ fn steps_match_their_runs(state: &State, findings: &mut Vec<String>) {
     findings.extend((records != state.index(Table::Steps).len()).then(|| "some steps belong to no run".to_owned()));
 }
 
-/// Checks that each stored counter equals the actual number of records.
-fn counters_match_records(state: &State, findings: &mut Vec<String>) {
+/// Checks that each stored counter equals the actual number of records, and that no access token has an id above the last issued id.
+fn counters_match_records(state: &Checker, findings: &mut Vec<String>) {
     let counted = || state.runs.values().filter(|run| run.child.is_none() || !run.state.is_terminal());
     let runs = |wanted: fn(&RunState) -> bool| counted().filter(|run| wanted(&run.state)).count() as u64;
-    let task_keys = || state.statuses.iter().filter_map(|(id, status)| task_index_key(*id, status));
-    let waiting = task_keys().filter(|key| matches!(key, Key::Waiting(..))).count() as u64;
-    let ended = task_keys().filter(|key| matches!(key, Key::EndedTask(..))).count() as u64;
-    let named = task_keys().filter(|key| matches!(key, Key::NamedEndedTask(..))).count() as u64;
+    let task_keys = state.statuses.iter().filter_map(|(id, status)| index::task_index_key(*id, status));
+    let waiting = task_keys.filter(|key| matches!(key, Key::Waiting(..))).count() as u64;
+    let listed = |list| state.count(keys::Listed::with(list).with(None));
     let meta = &state.meta;
     let counts = [
-        ("named ended tasks", meta.named_ended_tasks, named),
-        ("ended tasks", meta.ended_tasks, ended),
+        ("named ended tasks", meta.named_ended_tasks, state.count(keys::NamedEndedTask::prefix())),
+        ("ended tasks", meta.ended_tasks, state.count(keys::EndedTask::prefix())),
+        ("failing", meta.failing, listed(TaskList::Failing)),
+        ("paused", meta.paused, listed(TaskList::Paused)),
+        ("calendars", meta.calendars, state.calendars.len() as u64),
         ("tasks", meta.tasks, state.statuses.len() as u64),
         ("waiting", meta.waiting, waiting),
         ("ready", meta.ready, runs(|s| s.is_ready())),
@@ -280,81 +307,47 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
         ("slots", meta.slots, state.sessions.values().map(|session| session.user_slots()).sum()),
         ("spooled", meta.spool_len(), state.spool.len() as u64),
         ("tokens", meta.access_tokens, state.tokens.len() as u64),
-        ("namespaces", meta.namespaces, state.keys(keys::Namespace::prefix()).count() as u64),
-        ("secrets", meta.secrets, state.keys(keys::Secret::prefix()).count() as u64),
+        ("namespaces", meta.namespaces, state.count(keys::Namespace::prefix())),
+        ("secrets", meta.secrets, state.count(keys::Secret::prefix())),
     ];
     for (name, counted, actual) in counts {
-        if counted != actual {
-            findings.push(format!("counter {name} is {counted}, expected {actual}"));
-        }
+        compare(findings, format_args!("counter {name}"), counted, actual);
     }
-    for (id, status) in &state.statuses {
-        let of_task =
-            |wanted: fn(&RunState) -> bool| state.runs_of(*id).filter(|run| wanted(&run.state)).count() as u32;
-        let finished = of_task(|s| matches!(s, RunState::Finished));
-        let failed = of_task(|s| matches!(s, RunState::Failed | RunState::Terminated));
-        if (finished, failed) != (status.finished_kept, status.failed_kept) {
-            findings.push(format!(
-                "task {id} counts {}+{} ended runs, expected {finished}+{failed}",
-                status.finished_kept, status.failed_kept
-            ));
-        }
-    }
+    let newest = state.tokens.keys().copied().fold(meta.last_access_token, u64::max);
+    compare(findings, "newest token", meta.last_access_token, newest);
 }
 
-/// Checks that each unfinished run is in exactly one of its task's two lists, `live` and `deferred`. Ended runs, lost runs, child runs
-/// and calls must be in neither list.
-fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
-    let mut listed: BTreeMap<RunId, bool> = BTreeMap::new();
+/// Checks each task's lists of unfinished runs and counters of ended runs. Every unfinished run is in exactly one of `live`, `deferred`
+/// and `lost`.
+fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
-        let lists = status.live.iter().map(|n| (*n, false)).chain(status.deferred.iter().map(|n| (*n, true)));
-        for (number, held) in lists {
-            if listed.insert(RunId::new(*id, number), held).is_some() {
-                findings.push(format!("run {id}:{number} is listed twice by its task"));
+        let [mut live, mut deferred, mut lost, mut yielding]: [Vec<u64>; 4] = Default::default();
+        let (mut finished, mut failed) = (0, 0);
+        for run in state.runs_of(*id) {
+            let number = run.id.number;
+            match run.state {
+                RunState::Finished => finished += 1,
+                RunState::Failed | RunState::Terminated => failed += 1,
+                RunState::Pending(Deferred) => deferred.push(number),
+                RunState::Lost { .. } => lost.push(number),
+                _ => live.push(number),
+            }
+            if run.origin.yields() && !run.state.is_terminal() {
+                yielding.push(number);
             }
         }
-    }
-    for (id, run) in &state.runs {
-        let expected = match run.state {
-            state if state.is_terminal() || !is_listed_by_task(run) => None,
-            RunState::Pending(Deferred) => Some(true),
-            RunState::Lost { .. } => None,
-            _ => Some(false),
-        };
-        if listed.remove(id) != expected {
-            findings.push(format!("run {id} is {}, but its task does not list it accordingly", run.state.as_str()));
-        }
-    }
-    for id in listed.keys() {
-        findings.push(format!("run {id} is listed by its task but has no record"));
-    }
-}
-
-/// Checks that each task's list of lost runs is complete and correct.
-fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
-    for (id, status) in &state.statuses {
-        let actual: Vec<_> = state.runs_of(*id).filter(|run| run.state.is_lost()).map(|run| run.id.number).collect();
-        if status.lost != actual {
-            findings.push(format!("task {id} lists lost runs {:?}, expected {actual:?}", status.lost));
-        }
-    }
-}
-
-/// Checks that a task's `yielding` list contains exactly the unfinished runs that give way to the task's other runs. Also checks that
-/// `turn`, if set, names a live run.
-fn tasks_list_their_yielding_runs(state: &State, findings: &mut Vec<String>) {
-    for (id, status) in &state.statuses {
-        let runs = state.runs_of(*id).filter(|run| run.origin.yields() && !run.state.is_terminal());
-        let (listed, turn) = (&status.yielding, status.turn);
-        if !runs.map(|run| &run.id.number).eq(listed) || turn.is_some_and(|turn| !status.live.contains(&turn)) {
-            findings.push(format!("task {id} has wrong yielding runs {listed:?} or turn {turn:?}"));
-        }
+        compare(
+            findings,
+            format_args!("live, deferred, lost, yielding, finished and failed runs of task {id}"),
+            (&status.live, &status.deferred, &status.lost, &status.yielding, status.finished_kept, status.failed_kept),
+            (&live, &deferred, &lost, &yielding, finished, failed),
+        );
     }
 }
 
 /// Checks that a parent run has exactly one child run per selected worker, and that the parent's counters match its children. The parent
 /// must be `Expanded` if and only if some child has not ended. A child may only be assigned to the worker that it was created for.
-fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
+fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
     let mut families: BTreeMap<RunId, Vec<&Run>> = BTreeMap::new();
     for (id, run) in &state.runs {
         let Some(parent) = run.parent() else { continue };
@@ -392,7 +385,7 @@ fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
 
 /// Checks that a child run is deferred only if another child run for the same task and worker is ahead of it. Also checks that a child run
 /// is ready or blocked only while its worker has an open session.
-fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
+fn children_wait_only_for_a_reason(state: &Checker, findings: &mut Vec<String>) {
     let children = || state.runs.values().filter_map(|run| Some((run, run.required_worker()?)));
     let is_ahead = |run: &Run| {
         !run.state.is_terminal() && !matches!(run.state, RunState::Pending(Deferred) | RunState::Lost { .. })
@@ -413,20 +406,8 @@ fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that retention (the deletion of old runs) can reach every ended run. Retention starts at the run that the task records as its
-/// oldest, so no ended run may have a lower number.
-fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) {
-    for (id, run) in state.runs.iter().filter(|(_, run)| run.state.is_terminal() && is_listed_by_task(run)) {
-        let status = state.statuses.get(&id.task);
-        let oldest = status.and_then(|status| status.oldest[usize::from(run.state != RunState::Finished)]);
-        if oldest.is_none_or(|oldest| oldest.number > id.number) {
-            findings.push(format!("run {id} has ended, but retention starts at {oldest:?}"));
-        }
-    }
-}
-
 /// Checks that each outcome record belongs to an existing task, and that each task's `outcome_records` counter is right.
-fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) {
+fn tasks_count_their_outcome_records(state: &Checker, findings: &mut Vec<String>) {
     let owners = state.index(Table::Outcomes).iter().map(|key| keys::Outcomes::decode(key).map(|(task, ..)| task));
     let counted = |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
     if !owners.eq(state.statuses.iter().flat_map(counted)) {
@@ -434,44 +415,80 @@ fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) 
     }
 }
 
-/// Checks that every task with deferred runs also has a live run.
-fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) {
-    for (id, status) in &state.statuses {
-        if !status.deferred.is_empty() && status.live.is_empty() {
-            findings.push(format!("task {id} defers runs {:?} without a live run", status.deferred));
-        }
-    }
-}
-
-/// Checks that a due run is paused if and only if its task is paused. Calls wait in the backlog instead.
-fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>) {
+/// Checks that each run's state fits its task, its session and its needs.
+fn runs_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
-        let is_due = matches!(run.state, RunState::Pending(Ready | Blocked | Paused));
-        let is_paused = state.statuses.get(&id.task).is_some_and(|task| task.pause.is_some());
-        if is_due && run.call.is_none() && is_paused != (run.state == RunState::Pending(Paused)) {
-            findings.push(format!("run {id} is {:?}, but the pause of its task is {is_paused}", run.state));
+        let mut report = |problem: &str| findings.push(format!("run {id} is {:?}, but {problem}", run.state));
+        let Some(status) = state.statuses.get(&id.task) else {
+            report("its task does not exist");
+            continue;
+        };
+        // The calls of a paused job wait in the backlog instead.
+        let is_due = matches!(run.state, RunState::Pending(Ready | Blocked | Paused)) && run.call.is_none();
+        if is_due && status.pause.is_some() != (run.state == RunState::Pending(Paused)) {
+            report(&format!("the pause of its task is {:?}", status.pause));
+        }
+        // Without the session, the run's lease could never expire.
+        if let Some((_, session)) = run.state.current_attempt_and_session()
+            && !state.sessions.contains_key(&session)
+        {
+            report("its session does not exist");
+        }
+        // Retention would never reach a run before the run that the task records as its oldest.
+        let oldest = status.oldest[usize::from(run.state != RunState::Finished)];
+        if run.state.is_terminal() && is_listed_by_task(run) && oldest.is_none_or(|oldest| oldest.number > id.number) {
+            report(&format!("retention starts at {oldest:?}"));
+        }
+        // A run with unmet needs has no attempts, and is `Needing` once it is due.
+        let fits_needs = match run.state {
+            RunState::Pending(Needing { .. }) => run.has_unmet_needs(),
+            RunState::Pending(Deferred | Delayed { .. }) | RunState::Failed | RunState::Terminated => true,
+            _ => !run.has_unmet_needs(),
+        };
+        if !fits_needs || run.has_unmet_needs() && run.attempts_count > 0 {
+            report(&format!("has the needs {:?}", run.needs));
         }
     }
 }
 
-/// Checks that a task is RUNNING if and only if it has a live run, and that it has an end time if and only if it has ended.
-fn task_states_fit_their_runs(state: &State, findings: &mut Vec<String>) {
+/// Checks that each task's state fits its runs, and that the task waits for nothing that has ended or does not exist.
+fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
-        let name = status.state.as_str();
-        let alive = status.is_busy();
-        let fits = match status.state {
-            TaskState::Running => alive,
-            TaskState::Terminated => true,
-            TaskState::Queued | TaskState::Spooled | TaskState::Failed | TaskState::Finished => !alive,
-        };
-        if !fits {
-            findings.push(format!("task {id} is {name} with live runs {:?}", status.live));
+        let mut report = |problem: &str| findings.push(format!("task {id} is {:?}, but {problem}", status.state));
+        let TaskStatus { live, deferred, turn, ended_at, dependents, .. } = status;
+        if status.state != TaskState::Terminated && status.is_busy() != (status.state == TaskState::Running) {
+            report(&format!("has the live runs {live:?}"));
         }
-        if status.state.is_ended() != status.ended_at.is_some() {
-            findings.push(format!("task {id} is {name} with end time {:?}", status.ended_at));
+        if !deferred.is_empty() && live.is_empty() {
+            report(&format!("defers runs {deferred:?} without a live run"));
+        }
+        if let Some(turn) = turn.filter(|turn| !live.contains(turn)) {
+            report(&format!("gives the turn to run {turn}, which is not live"));
+        }
+        if status.state.is_ended() != ended_at.is_some() {
+            report(&format!("has the end time {ended_at:?}"));
+        }
+        if status.state.is_ended() && !status.to_follow.is_empty() {
+            report("still has runs to follow");
         }
         if !state.tasks.contains_key(id) {
-            findings.push(format!("task {id} has a state but no definition"));
+            report("has no definition");
+        }
+        let waiting = state.count(keys::Dependent::with(*id));
+        if u64::from(*dependents) != waiting {
+            report(&format!("counts {dependents} waiting tasks, expected {waiting}"));
+        }
+        for upstream in &status.waits_for {
+            if status.state != TaskState::Spooled
+                && state.statuses.get(upstream).is_none_or(TaskStatus::has_final_outcome)
+            {
+                report(&format!("waits for task {upstream}, which has ended"));
+            }
+        }
+        for name in calendars_in_use(status) {
+            if status.next != NextRun::Never && !state.contains(&Key::Calendar(&status.namespace, name)) {
+                report(&format!("uses calendar {name:?}, which does not exist"));
+            }
         }
     }
     for id in state.tasks.keys().filter(|id| !state.statuses.contains_key(id)) {
@@ -479,20 +496,9 @@ fn task_states_fit_their_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that the session of each assigned run exists. Without the session, the run's lease could never expire.
-fn assigned_runs_have_a_session(state: &State, findings: &mut Vec<String>) {
-    for (id, run) in &state.runs {
-        if let Some((_, session)) = run.state.current_attempt_and_session()
-            && !state.sessions.contains_key(&session)
-        {
-            findings.push(format!("run {id} is assigned to session {session}, which does not exist"));
-        }
-    }
-}
-
 /// Checks that no two sessions share a worker journal. If they did, runs could stay assigned to a worker's old session after the worker has
 /// moved to a new session.
-fn journals_belong_to_one_session(state: &State, findings: &mut Vec<String>) {
+fn journals_belong_to_one_session(state: &Checker, findings: &mut Vec<String>) {
     let mut journals = BTreeSet::new();
     for (id, session) in &state.sessions {
         if !journals.insert(session.journal) {
@@ -501,47 +507,17 @@ fn journals_belong_to_one_session(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks the index that lists absent workers by access token. Each absent worker must be listed under the access token that opened its
-/// last session, and there must be no other entries.
-fn tokens_list_their_absent_workers(state: &State, findings: &mut Vec<String>) {
-    let entry = |absent: &AbsentWorker| match absent.session.principal {
-        Principal::Token(id) => Some(Key::AbsentOfToken(id, absent.since, &absent.session.worker).encode()),
-        Principal::Leader | Principal::Key { .. } => None,
-    };
-    let expected: BTreeSet<Vec<u8>> = state.absent.values().filter_map(entry).collect();
-    if !state.keys(keys::AbsentOfToken::prefix()).eq(&expected) {
-        findings.push("the index of absent workers by token differs from their records".to_owned());
-    }
-}
-
 /// The spool is numbered from its head to its tail without gaps.
-fn spool_has_no_gaps(state: &State, findings: &mut Vec<String>) {
+fn spool_has_no_gaps(state: &Checker, findings: &mut Vec<String>) {
     let expected = state.meta.spool_head..state.meta.spool_tail;
     if !state.spool.keys().copied().eq(expected.clone()) {
         findings.push(format!("the spool holds {:?}, expected {expected:?}", state.spool.keys()));
     }
 }
 
-/// Checks that each name in the name table belongs to exactly one task that is not terminated.
-fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
-    let mut expected = BTreeSet::new();
-    for (id, task) in &state.tasks {
-        let terminated = state.statuses.get(id).is_some_and(|s| s.state == TaskState::Terminated);
-        if let Some(name) = task.spec.name.as_deref().filter(|_| !terminated) {
-            let key = Key::Name(&task.spec.namespace, name);
-            if !expected.insert(key.encode()) {
-                findings.push(format!("name {name:?} belongs to two tasks, one of them {id}"));
-            }
-        }
-    }
-    if state.index(Table::Names) != &expected {
-        findings.push("the table of names differs from the names of the tasks".to_owned());
-    }
-}
-
 /// Checks that a group's counters match its runs. A group may have blocked runs only while other runs use its capacity, or while a blocked
 /// run has a rate limit timer.
-fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
+fn group_counters_match_runs(state: &Checker, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, GroupCapacity> = BTreeMap::new();
     let mut timed = BTreeSet::new();
     for run in state.runs.values() {
@@ -556,9 +532,7 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
         room.blocked += u64::from(run.state == RunState::Pending(Blocked));
     }
     expected.retain(|_, room| *room != GroupCapacity::default());
-    if expected != state.groups {
-        findings.push(format!("groups count {:?}, expected {expected:?}", state.groups));
-    }
+    compare(findings, "counters of groups", &state.groups, &expected);
     for (key, room) in &state.groups {
         if room.taken == 0 && room.blocked > 0 && !timed.contains(key) {
             findings.push(format!("{} runs are blocked by group {key:02x?}, which is empty", room.blocked));
@@ -567,7 +541,7 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
 }
 
 /// Checks that each queue's counters match the actual numbers of jobs and runs in that queue.
-fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
+fn queues_count_their_jobs(state: &Checker, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
     let jobs = state.statuses.values().filter_map(TaskStatus::queue_counter);
     for (key, column) in jobs.chain(state.runs.values().filter_map(Run::queue_counter)) {
@@ -578,122 +552,12 @@ fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
             expected.entry(key.encode()).or_default()[column] += count;
         }
     }
-    if expected != state.queues {
-        findings.push(format!("queues count {:?}, expected {expected:?}", state.queues));
-    }
-}
-
-/// Checks that each start log (a group's recent starts, kept for its rate limit) has exactly one entry in the expiry index.
-fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
-    let expected: BTreeSet<_> = state
-        .start_logs
-        .iter()
-        .filter_map(|(key, log)| {
-            let (namespace, group) = keys::StartLog::decode(key)?;
-            Some(Key::StartLogExpiry(log.expires_at(), namespace, group).encode())
-        })
-        .collect();
-    if !state.keys(keys::StartLogExpiry::prefix()).eq(&expected) {
-        findings.push("the expiries of start logs differ from the logs".to_owned());
-    }
-}
-
-/// Checks that each upstream task lists and counts exactly the tasks that wait for it, and that no task waits for an upstream task that has
-/// ended.
-fn upstreams_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
-    let mut expected = BTreeSet::new();
-    let mut counts: BTreeMap<TaskId, u32> = BTreeMap::new();
-    for (id, status) in &state.statuses {
-        if status.state == TaskState::Spooled {
-            continue;
-        }
-        for upstream in &status.waits_for {
-            expected.insert(Key::Dependent(*upstream, *id).encode());
-            *counts.entry(*upstream).or_default() += 1;
-            if state.statuses.get(upstream).is_none_or(|upstream| upstream.has_final_outcome()) {
-                findings.push(format!("task {id} waits for task {upstream}, which has ended"));
-            }
-        }
-    }
-    if !state.keys(keys::Dependent::prefix()).eq(&expected) {
-        findings.push("the index of waiting tasks differs from the tasks".to_owned());
-    }
-    for (id, status) in &state.statuses {
-        let waiting = counts.get(id).copied().unwrap_or(0);
-        if status.dependents != waiting {
-            findings.push(format!("task {id} counts {} waiting tasks, expected {waiting}", status.dependents));
-        }
-    }
-}
-
-/// Checks that the indexes of needs (dependencies on other tasks' runs) match the tasks and runs. A run with unmet needs must have no
-/// attempts, and must be in the state `Needing` once it is due.
-fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String>) {
-    let of_tasks = state.statuses.iter().flat_map(|(id, status)| needed_by_keys(*id, status));
-    let mut expected: BTreeSet<Vec<u8>> = of_tasks.map(|key| key.encode()).collect();
-    for (id, run) in &state.runs {
-        expected.extend(need_keys(run).iter().map(Key::encode));
-        let fits = match run.state {
-            RunState::Pending(Needing { .. }) => run.has_unmet_needs(),
-            RunState::Pending(Deferred | Delayed { .. }) | RunState::Failed | RunState::Terminated => true,
-            _ => !run.has_unmet_needs(),
-        };
-        if !fits || run.has_unmet_needs() && run.attempts_count > 0 {
-            findings.push(format!("run {id} is {:?} with needs {:?}", run.state, run.needs));
-        }
-    }
-    let (from, to) = (keys::NeededBy::all().0, keys::Need::all().1);
-    if !state.index(Table::Groups).range(from..to).eq(&expected) {
-        findings.push("the indexes of needs differ from tasks and runs".to_owned());
-    }
-}
-
-/// Checks that the stored copies of upstream runs match the `to_follow` ranges of the downstream tasks. For a task that has ended, this
-/// range must be empty.
-fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
-    let mut expected = BTreeSet::new();
-    for (id, status) in &state.statuses {
-        expected.extend(status.to_follow.clone().map(|number| Key::Followed(*id, number).encode()));
-        if status.state.is_ended() && !status.to_follow.is_empty() {
-            findings.push(format!("task {id} has ended, but still has runs to follow"));
-        }
-    }
-    if !state.keys(keys::Followed::prefix()).eq(&expected) {
-        findings.push("the runs to follow differ from the lists of the tasks".to_owned());
-    }
-}
-
-/// Checks that each calendar lists exactly the tasks that may still need it, and that no such task refers to a missing calendar. Also
-/// checks the calendar counters.
-fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
-    let mut uses = BTreeSet::new();
-    for (id, status) in &state.statuses {
-        for name in calendars_in_use(status) {
-            uses.insert(Key::CalendarUse(&status.namespace, name, *id).encode());
-            let known = Key::Calendar(&status.namespace, name).encode();
-            if status.next != NextRun::Never && !state.calendars.contains_key(&known) {
-                findings.push(format!("task {id} uses calendar {name:?}, which does not exist"));
-            }
-        }
-    }
-    if !state.keys(keys::CalendarUse::prefix()).eq(&uses) {
-        findings.push("the index of calendar users differs from the tasks".to_owned());
-    }
-    let mut counts: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-    for (namespace, _) in state.calendars.keys().filter_map(|key| keys::Calendar::decode(key)) {
-        *counts.entry(Key::CalendarCount(namespace).encode()).or_default() += 1;
-    }
-    if counts != state.calendar_counts || state.meta.calendars != state.calendars.len() as u64 {
-        findings.push(format!(
-            "calendar counters are {} in total and {:?}, expected {counts:?}",
-            state.meta.calendars, state.calendar_counts
-        ));
-    }
+    compare(findings, "counters of queues", &state.queues, &expected);
 }
 
 /// Checks the stored revisions (earlier task definitions). Each must belong to an existing task, and must be at most `REVISIONS_MAX`
 /// revisions behind the task's current definition.
-fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
+fn revisions_belong_to_a_task(state: &Checker, findings: &mut Vec<String>) {
     for key in state.index(Table::Revisions) {
         let age = |id: RunId| state.tasks.get(&id.task)?.last_change().revision.checked_sub(id.number);
         if !matches!(decode_run(key).and_then(age), Some(1..=crate::limits::REVISIONS_MAX)) {
@@ -702,81 +566,30 @@ fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that a calendar has a `SourceStatus` record if and only if it has a source.
-fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
-    let with_source = state.calendars.iter().filter(|(_, calendar)| calendar.spec.source.is_some());
-    let with_status = state.keys(keys::SourceStatus::prefix()).map(|key| keys::SourceStatus::decode(key));
-    if !with_status.eq(with_source.map(|(key, _)| keys::Calendar::decode(key))) {
-        findings.push("the records of readings differ from the calendars with a source".to_owned());
+/// Checks the counters that the quotas of a namespace apply to: tasks, calendars, and bytes of calls.
+fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
+    let mut expected = BTreeMap::<_, u64>::new();
+    let mut add = |key: Key<'_>, count: u64| *expected.entry(stored_key(&key)).or_default() += count;
+    for status in state.statuses.values() {
+        add(Key::TaskCount(&status.namespace), status.uses_task_quota().into());
     }
+    for (namespace, _) in state.calendars.keys().filter_map(|key| keys::Calendar::decode(key)) {
+        add(Key::CalendarCount(namespace), 1);
+    }
+    for (run, _) in state.calls() {
+        add(Key::BacklogBytes(&run.namespace), run.backlog_bytes());
+    }
+    expected.retain(|_, count| *count > 0);
+    compare(findings, "counters of namespaces", &state.usage, &expected);
 }
 
-/// Checks that each `TaskList` index contains exactly the tasks that belong in it. Such a task has two entries: one in the cluster-wide
-/// list and one in its namespace's list. Also checks the counters of failing and paused tasks.
-fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
-    let mut expected = BTreeSet::new();
-    let (mut failing, mut paused) = (0, 0);
-    for (id, status) in &state.statuses {
-        for (list, at) in TaskList::ALL.into_iter().zip(task_list_sort_times(status)) {
-            let Some(at) = at else { continue };
-            failing += u64::from(list == TaskList::Failing);
-            paused += u64::from(list == TaskList::Paused);
-            for namespace in [None, Some(status.namespace.as_str())] {
-                expected.insert(Key::Listed(list, namespace, at, *id).encode());
-            }
-        }
-    }
-    if state.index(Table::Lists) != &expected {
-        findings.push("the lists of tasks differ from the tasks".to_owned());
-    }
-    let counted = (state.meta.failing, state.meta.paused);
-    if counted != (failing, paused) {
-        findings
-            .push(format!("counters of failing and paused tasks are {counted:?}, expected {:?}", (failing, paused)));
-    }
-}
-
-/// Checks that no access token has an id above the last issued id. Also checks that both token indexes (by expiry time and by person) match
-/// the stored tokens.
-fn access_records_are_indexed(state: &State, findings: &mut Vec<String>) {
-    let (meta, tokens) = (&state.meta, &state.tokens);
-    if let Some((newest, _)) = tokens.last_key_value().filter(|(id, _)| **id > meta.last_access_token) {
-        let last = meta.last_access_token;
-        findings.push(format!("token {newest} is newer than the newest one, {last}"));
-    }
-    let expiry = |(id, token): (&u64, &AccessToken)| Some(Key::TokenExpiry(token.expires_at?, *id).encode());
-    let expected: BTreeSet<Vec<u8>> = tokens.iter().filter_map(expiry).collect();
-    if !state.keys(keys::TokenExpiry::prefix()).eq(&expected) {
-        findings.push("the index of expiries differs from the tokens".to_owned());
-    }
-    let people = tokens.iter().filter_map(|(id, token)| Some((*id, token.person.as_ref()?)));
-    let expected: BTreeSet<_> =
-        people.map(|(id, person)| Key::PersonToken(&person.provider, &person.subject, id).encode()).collect();
-    if !state.keys(keys::PersonToken::prefix()).eq(&expected) {
-        findings.push("the index of people differs from the tokens".to_owned());
-    }
-}
-
-/// Checks that each namespace's task counter equals the number of tasks that count against the namespace's quota.
-fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<String>) {
-    let mut expected: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-    for status in state.statuses.values().filter(|status| status.uses_task_quota()) {
-        *expected.entry(Key::TaskCount(&status.namespace).encode()).or_default() += 1;
-    }
-    if expected != state.task_counts {
-        let counted = &state.task_counts;
-        findings.push(format!("namespaces count {counted:?} tasks, expected {expected:?}"));
-    }
-}
-
-/// Checks the counters of calls: by stage, by lane, by cause of failure, and their bytes by namespace.
-fn jobs_count_their_calls(state: &State, findings: &mut Vec<String>) {
-    let (mut stages, mut causes, mut bytes) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+/// Checks the counters of calls: by stage, by lane and by cause of failure.
+fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
+    let (mut stages, mut causes) = (BTreeMap::new(), BTreeMap::new());
     let mut lanes = BTreeMap::<_, Lane>::new();
     for (run, stage) in state.calls() {
         let task = run.id.task;
         stages.entry(task).or_insert([0; CallStage::ALL.len()])[stage as usize] += 1;
-        *bytes.entry(Key::BacklogBytes(&run.namespace).encode()).or_insert(0) += run.backlog_bytes();
         if let Some(id) = run.failure_cause() {
             *causes.entry((task, id)).or_insert(0) += 1;
         }
@@ -790,13 +603,11 @@ fn jobs_count_their_calls(state: &State, findings: &mut Vec<String>) {
             lane.admitted += u64::from(stage == CallStage::Admitted);
         }
     }
-    bytes.retain(|_, bytes| *bytes > 0);
     let counted = state.statuses.iter().filter_map(|(id, status)| Some((*id, status.job.as_ref()?.counts)));
     for (name, is_right) in [
         ("stage", counted.filter(|(_, counts)| counts.iter().any(|count| *count > 0)).eq(stages)),
         ("cause", state.causes.iter().map(|(id, cause)| (*id, cause.count)).eq(causes)),
         ("lane", state.lanes == lanes),
-        ("namespace", state.backlog_bytes == bytes),
     ] {
         if !is_right {
             findings.push(format!("the counters of calls by {name} differ from the calls"));
@@ -806,8 +617,8 @@ fn jobs_count_their_calls(state: &State, findings: &mut Vec<String>) {
 
 /// Checks that a job has asked the leader for `Sweep` if it has an incomplete sweep, an outdated admitted call, or a lane that could admit
 /// more calls. Also checks that retention reaches every ended call, and that a deleted job leaves no records.
-fn jobs_leave_no_work_undone(state: &State, findings: &mut Vec<String>) {
-    let is_sweeping = |task| state.index(Table::Jobs).contains(&Key::Sweeping(task).encode());
+fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
+    let is_sweeping = |task| state.contains(&Key::Sweeping(task));
     for (run, stage) in state.calls() {
         let task = run.id.task;
         let Some(status @ TaskStatus { job: Some(job), .. }) = state.statuses.get(&task) else { continue };
@@ -831,8 +642,7 @@ fn jobs_leave_no_work_undone(state: &State, findings: &mut Vec<String>) {
     for key in state.index(Table::Jobs) {
         let owner = keys::Published::decode(key)
             .or(keys::Sweeping::decode(key))
-            .or(keys::JobMinute::decode(key).map(|(task, _)| task))
-            .or(keys::Job::decode(key).map(|(.., task)| task));
+            .or(keys::JobMinute::decode(key).map(|(task, _)| task));
         if let Some(task) = owner.filter(|task| !state.statuses.contains_key(task)) {
             findings.push(format!("the deleted job {task} has left the record {key:02x?}"));
         }
@@ -840,7 +650,7 @@ fn jobs_leave_no_work_undone(state: &State, findings: &mut Vec<String>) {
 }
 
 /// Checks that each key lists only calls that have it, among them all unfinished ones. Only the second call of a key is a successor.
-fn keys_list_their_calls(state: &State, findings: &mut Vec<String>) {
+fn keys_list_their_calls(state: &Checker, findings: &mut Vec<String>) {
     let mut listed = 0;
     for (run, stage) in state.calls() {
         let Some(key) = run.call_key() else { continue };
@@ -869,29 +679,11 @@ fn is_listed_by_task(run: &Run) -> bool {
 /// Tables that the functions in `INVARIANTS` do not need. [`check_audit`] reads `Audit` directly, and [`check_problems`] reads `Notices`
 /// directly.
 const UNCHECKED_TABLES: [Table; 4] = [Table::Ledger, Table::Requests, Table::Audit, Table::Notices];
-/// Tables that contain only records and no index entries. Their keys are not copied into `State::indexes`, because the decoded records are
+/// Tables that contain only records and no index entries. Their keys are not copied into `Checker::indexes`, because the decoded records are
 /// enough.
 const RECORD_TABLES: [Table; 5] = [Table::Tasks, Table::Status, Table::Runs, Table::Spool, Table::Meta];
 
-impl State {
-    fn read(view: &impl View) -> Result<Self, StorageFault> {
-        let mut state = Self::default();
-        for table in Table::ALL.into_iter().filter(|table| !UNCHECKED_TABLES.contains(table)) {
-            // A payload can have a megabyte, so read only a few at a time.
-            let page_size = if table == Table::Payloads { 16 } else { 1024 };
-            let mut next = Some(Vec::new());
-            while let Some(from) = next {
-                // 2048 bytes of `0xff` sort after every key, because all keys are shorter than that.
-                let page = view.scan(table, &from, &[0xff; 2048], page_size)?;
-                for (key, value) in &page {
-                    state.set(table, key, Some(value))?;
-                }
-                next = page.get(page_size - 1).map(|(last, _)| [last.as_slice(), &[0]].concat());
-            }
-        }
-        Ok(state)
-    }
-
+impl Checker {
     /// Inserts or replaces a record, or deletes it if there is no value.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageFault> {
         let write = Write { table, key, value };
@@ -907,11 +699,11 @@ impl State {
             Some(Kind::QueueCounts) => write.apply(&mut self.queues, key.to_vec())?,
             Some(Kind::StartLog) => write.apply(&mut self.start_logs, key.to_vec())?,
             Some(Kind::Calendar) => write.apply(&mut self.calendars, key.to_vec())?,
-            Some(Kind::CalendarCount) => write.apply(&mut self.calendar_counts, key.to_vec())?,
-            Some(Kind::TaskCount) => write.apply(&mut self.task_counts, key.to_vec())?,
+            Some(Kind::CalendarCount | Kind::TaskCount | Kind::BacklogBytes) => {
+                write.apply(&mut self.usage, (table, key.to_vec()))?
+            }
             Some(Kind::Lane) => write.apply(&mut self.lanes, keys::Lane::parts(key)?)?,
             Some(Kind::FailureCause) => write.apply(&mut self.causes, keys::FailureCause::parts(key)?)?,
-            Some(Kind::BacklogBytes) => write.apply(&mut self.backlog_bytes, key.to_vec())?,
             Some(Kind::CallKey) => write.apply(&mut self.call_keys, key.to_vec())?,
             Some(Kind::Step) => write.apply(&mut self.steps, key.to_vec())?,
             Some(Kind::Subtask) => write.apply(&mut self.subtasks, key.to_vec())?,
@@ -945,6 +737,14 @@ impl State {
 
     fn calls(&self) -> impl Iterator<Item = (&Run, CallStage)> {
         self.runs.values().filter_map(|run| Some((run, run.call_stage()?)))
+    }
+
+    fn contains(&self, key: &Key<'_>) -> bool {
+        self.index(key.table()).contains(&key.encode())
+    }
+
+    fn count<Rest>(&self, prefix: KeyPrefix<Rest>) -> u64 {
+        self.keys(prefix).count() as u64
     }
 
     fn index(&self, table: Table) -> &BTreeSet<Vec<u8>> {

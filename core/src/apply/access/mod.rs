@@ -97,22 +97,12 @@ impl ApplyContext<'_> {
     fn store_token(&mut self, id: u64, token: &AccessToken) {
         self.meta.access_tokens += 1;
         self.put(&Key::AccessToken(id), token);
-        if let Some(at) = token.expires_at {
-            self.put_key(&Key::TokenExpiry(at, id));
-        }
-        if let Some(person) = &token.person {
-            self.put_key(&Key::PersonToken(&person.provider, &person.subject, id));
-        }
+        token.index_keys(id).for_each(|key| self.put_key(&key));
     }
 
     fn remove_token(&mut self, id: u64, token: &AccessToken) {
         self.delete(&Key::AccessToken(id));
-        if let Some(at) = token.expires_at {
-            self.delete(&Key::TokenExpiry(at, id));
-        }
-        if let Some(person) = &token.person {
-            self.delete(&Key::PersonToken(&person.provider, &person.subject, id));
-        }
+        token.index_keys(id).for_each(|key| self.delete(&key));
         self.meta.access_tokens -= 1;
     }
 

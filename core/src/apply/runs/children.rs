@@ -6,7 +6,7 @@
 
 use super::retry::begin_new_round;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
-use crate::apply::run_index_keys;
+use crate::apply::index::run_index_keys;
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
