@@ -33,11 +33,6 @@ impl DaySet {
         Self(std::array::from_fn(|i| self.0[i] & other.0[i]))
     }
 
-    /// Returns the union.
-    pub(super) fn union(self, other: Self) -> Self {
-        Self(std::array::from_fn(|i| self.0[i] | other.0[i]))
-    }
-
     /// Whether the set contains `day`, which must be between 0 and 365.
     pub(super) fn contains(&self, day: i64) -> bool {
         self.0[day as usize / 64] & (1 << (day % 64)) != 0

@@ -265,9 +265,8 @@ fn compile_days(parts: &RruleParts) -> SelectedDays {
 /// searches.
 fn days_on_weekday(parts: &RruleParts, local: i64) -> SelectedDays {
     let weekday = super::civil::weekday_from_day(local.div_euclid(DAY_S));
-    let on_it = RruleParts { weekdays: 1 << weekday, ..RruleParts::with_freq(Frequency::Daily) };
-    let days = |kind| yearly::matching_days(parts, kind).intersection(yearly::matching_days(&on_it, kind));
-    SelectedDays::new(days, parts.easter.clone())
+    let on_it = |kind: super::days::YearKind| (0..366).filter(|day| kind.weekday(*day) == weekday).collect();
+    SelectedDays::new(|kind| yearly::matching_days(parts, kind).intersection(on_it(kind)), parts.easter.clone())
 }
 
 fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
