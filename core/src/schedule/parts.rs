@@ -77,23 +77,19 @@ impl RruleParts {
                 name => name,
             };
             if pairs.iter().any(|(seen, _)| *seen == name) {
-                return Err(contradiction_error(format!("{name} is given twice"), "give all its values in one list"));
+                return Err(rule_error(&format!("{name} is given twice: give all its values in one list")));
             }
             pairs.push((name, value.trim()));
         }
         let Some((_, freq)) = pairs.iter().find(|(name, _)| *name == "FREQ") else {
-            return Err(ScheduleError::Missing {
-                form: "rrule",
-                part: "FREQ",
-                expected: "one of YEARLY, MONTHLY, WEEKLY, DAILY, HOURLY, MINUTELY, SECONDLY, for example FREQ=DAILY",
-            });
+            return Err(rule_error(&format!("FREQ is missing: expected {FREQUENCIES}, for example FREQ=DAILY")));
         };
         let mut parts = Self::with_freq(freq.parse().map_err(|_| invalid("FREQ", freq, FREQUENCIES))?);
         for (name, value) in pairs {
             parts.set(name, value)?;
         }
         if parts.count.is_some() && parts.until.is_some() {
-            return Err(contradiction_error("COUNT and UNTIL exclude each other".to_owned(), "give one of them"));
+            return Err(rule_error("COUNT and UNTIL exclude each other: give one of them"));
         }
         Ok(parts)
     }
@@ -168,10 +164,9 @@ impl RruleParts {
             let nth = (parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53))
                 .ok_or_else(|| invalid("BYDAY", item, "an ordinal of -53 to 53 without 0, for example 2MO or -1FR"))?;
             if self.freq > Frequency::Monthly {
-                return Err(contradiction_error(
-                    format!("BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count"),
-                    format!("write BYDAY={day}, or FREQ=MONTHLY"),
-                ));
+                return Err(rule_error(&format!(
+                    "BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count: write BYDAY={day}, or FREQ=MONTHLY"
+                )));
             }
             // The ordinal is within ±53, so the cast is lossless.
             let nth = (nth as i16, weekday);
@@ -224,12 +219,12 @@ impl RruleParts {
     }
 }
 
-fn invalid(part: &str, value: &str, expected: impl Into<String>) -> ScheduleError {
+fn invalid(part: &str, value: &str, expected: impl std::fmt::Display) -> ScheduleError {
     ScheduleError::invalid("rrule", part, value, expected)
 }
 
-fn contradiction_error(what: String, instead: impl Into<String>) -> ScheduleError {
-    ScheduleError::Contradiction { form: "rrule", what, instead: instead.into() }
+fn rule_error(problem: &str) -> ScheduleError {
+    ScheduleError::Invalid(format!("rrule: {problem}"))
 }
 
 /// Parses a weekday without an ordinal. Monday is 0.

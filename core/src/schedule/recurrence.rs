@@ -327,11 +327,8 @@ fn compile_rules(
     dst: DstPolicy,
 ) -> Result<Vec<Rule>, ScheduleError> {
     if rules.is_empty() {
-        return Err(ScheduleError::Missing {
-            form: "rrule",
-            part: "the rule",
-            expected: "at least one, for example FREQ=DAILY;BYHOUR=9;BYMINUTE=0;BYSECOND=0",
-        });
+        let expected = "at least one, for example FREQ=DAILY;BYHOUR=9;BYMINUTE=0;BYSECOND=0";
+        return Err(ScheduleError::Invalid(format!("rrule: the rule is missing: expected {expected}")));
     }
     check_size("rrule", "the number of rules", rules.len(), RULES_MAX)?;
     rules.iter().map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst)).collect()

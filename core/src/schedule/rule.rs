@@ -203,7 +203,7 @@ impl Rule {
                     let until = from_unix_seconds(until);
                     let why =
                         format!("no occurrence found until {until}; check whether its parts contradict each other");
-                    return Err(ScheduleError::TooCostly { form: "rrule", rule: truncate_for_message(text), why });
+                    return Err(ScheduleError::TooCostly { rule: truncate_for_message(text), why });
                 }
             }
         };
@@ -246,7 +246,6 @@ impl Rule {
             (Err(SearchError::End), _) => {}
             (Err(SearchError::Budget { .. }), _) => {
                 return Err(ScheduleError::TooCostly {
-                    form: "rrule",
                     rule: truncate_for_message(text),
                     why: format!("COUNT={count} takes too long to evaluate; use UNTIL instead"),
                 });

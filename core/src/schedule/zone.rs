@@ -73,7 +73,10 @@ impl Zone {
         match zones.zone(name) {
             Some(zone) if zone.to_fixed_offset().is_ok_and(|offset| offset.seconds() == 0) => Ok(Self::Utc),
             Some(zone) => Ok(Self::Named(zone)),
-            None => Err(ScheduleError::UnknownZone { zone: truncate_for_message(name) }),
+            None => Err(ScheduleError::Invalid(format!(
+                "time zone {:?} is not known: expected an IANA name such as \"UTC\" or \"Europe/Zurich\"",
+                truncate_for_message(name)
+            ))),
         }
     }
 
