@@ -6,28 +6,6 @@
 use sha2::{Digest, Sha256};
 use std::cell::RefCell;
 
-/// 64-bit FNV-1a.
-#[derive(Clone, Copy)]
-pub(crate) struct Fnv(u64);
-
-impl Default for Fnv {
-    fn default() -> Self {
-        Self(0xcbf2_9ce4_8422_2325)
-    }
-}
-
-impl Fnv {
-    pub(crate) fn add(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-        }
-    }
-
-    pub(crate) fn finish(&self) -> u64 {
-        self.0
-    }
-}
-
 /// The finalizer of SplitMix64 (Steele, Lea, Flood 2014): every input bit affects all output bits.
 pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     let mut z = bits;
@@ -54,9 +32,7 @@ pub fn identity_hash(bytes: &[u8]) -> u64 {
 
 /// Returns the FNV-1a hash of some bytes. The hash is not secure: anyone can compute a collision in seconds.
 pub fn stable_hash(bytes: &[u8]) -> u64 {
-    let mut hash = Fnv::default();
-    hash.add(bytes);
-    hash.finish()
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// Returns the checksum of a request, which detects a request key that is reused with other content. FNV-1a covers the first 4 KiB, and the

@@ -6,12 +6,15 @@ use super::duration::parse_duration;
 use super::error::{ScheduleError, check_size, truncate_for_message};
 use super::times::{ALL_HOURS, TimesOfDay};
 use super::words;
-use crate::hash::{Fnv, splitmix64_finalize};
+use crate::hash::splitmix64_finalize;
 
 /// Longest expression in bytes: enough for complete lists in all fields.
 const EXPR_BYTES_MAX: usize = 4096;
 /// Maximum number of expressions in a schedule, because each search evaluates all of them.
 const EXPRS_MAX: usize = 16;
+/// Range of the field for years.
+const FIRST_YEAR: i64 = 1970;
+const LAST_YEAR: i64 = 2199;
 
 /// Returns the five fields that an `@` word such as `@daily` stands for. Any other string is returned unchanged.
 pub fn expand_cron_macro(text: &str) -> &str {
@@ -267,19 +270,19 @@ fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
     for item in text.split(',') {
         let bad = || ScheduleError::invalid("cron", "year", item, "1970 to 2199, for example 2027 or 2027-2030");
         let (range, step) = item.split_once('/').unwrap_or((item, "1"));
-        let year = |text: &str| text.parse().ok().filter(|year| Years::RANGE.contains(year));
+        let year = |text: &str| text.parse().ok().filter(|year| (FIRST_YEAR..=LAST_YEAR).contains(year));
         let (first, last) = match range.split_once('-') {
             Some((first, last)) => (year(first), year(last)),
-            None if range == "*" => (Some(*Years::RANGE.start()), Some(*Years::RANGE.end())),
+            None if range == "*" => (Some(FIRST_YEAR), Some(LAST_YEAR)),
             None if range.len() == item.len() => (year(range), year(range)),
-            None => (year(range), Some(*Years::RANGE.end())),
+            None => (year(range), Some(LAST_YEAR)),
         };
         let (first, last) = (first.ok_or_else(bad)?, last.ok_or_else(bad)?);
         let step = parse_small_number(step).filter(|step| *step > 0).ok_or_else(bad)?;
         if first > last {
             return Err(bad());
         }
-        (first..=last).step_by(usize::from(step)).for_each(|year| years.insert(year));
+        years.extend((first..=last).step_by(usize::from(step)));
     }
     Ok(Some(years))
 }
@@ -304,11 +307,7 @@ pub fn range_bits(first: u8, last: u8, step: u8) -> u64 {
 /// Hashes a task's name together with a cron field's name, using FNV-1a followed by a bit mixer. Never change this function, because every
 /// task that uses `H` would get different run times.
 fn stable_hash(key: &str, field: &str) -> u64 {
-    let mut hash = Fnv::default();
-    for part in [field.as_bytes(), &[0], key.as_bytes()] {
-        hash.add(part);
-    }
-    splitmix64_finalize(hash.finish())
+    splitmix64_finalize(crate::hash::stable_hash(format!("{field}\0{key}").as_bytes()))
 }
 
 /// The day-of-month field.
@@ -417,7 +416,7 @@ impl Weekdays {
 }
 
 /// The fields that select days.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct DayRule {
     /// Bit m is set if month m is selected (January is 1).
     pub(super) months: u16,
@@ -445,7 +444,7 @@ impl DayRule {
             }
             days
         };
-        SelectedDays::new(of_year, Vec::new()).with_years(self.years)
+        SelectedDays::new(of_year, Vec::new()).with_years(self.years.clone())
     }
 
     /// Returns a month's selected days as a mask, where bit 0 is the first day. If both the day-of-month field and the weekday field are

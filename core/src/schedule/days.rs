@@ -137,30 +137,8 @@ impl YearKind {
     }
 }
 
-/// A set of years.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Years([u64; 4]);
-
-impl Years {
-    /// The years that the set can contain, as in systemd.
-    pub(super) const RANGE: std::ops::RangeInclusive<i64> = 1970..=2199;
-
-    /// Adds a year, which must lie in `RANGE`.
-    pub(super) fn insert(&mut self, year: i64) {
-        let bit = year - Self::RANGE.start();
-        self.0[bit as usize / 64] |= 1 << (bit % 64);
-    }
-
-    /// Returns the years in the set, ascending.
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = i64> {
-        Self::RANGE.filter(move |year| self.contains(*year))
-    }
-
-    fn contains(&self, year: i64) -> bool {
-        let bit = year - Self::RANGE.start();
-        Self::RANGE.contains(&year) && self.0[bit as usize / 64] & (1 << (bit % 64)) != 0
-    }
-}
+/// The years that a cron expression selects.
+pub(super) type Years = std::collections::BTreeSet<i64>;
 
 /// The selected days of every year.
 #[derive(Clone, Debug)]
@@ -213,7 +191,7 @@ impl SelectedDays {
 
     /// Returns 31 December of the last selected year, or `None` if the years are not restricted.
     pub(super) fn end_of_last_selected_year(&self) -> Option<i64> {
-        let last = self.years.as_ref()?.iter().next_back()?;
+        let last = self.years.as_ref()?.last()?;
         Some(civil::year_start(last + 1) - 1)
     }
 
@@ -265,7 +243,7 @@ impl SelectedDays {
     /// Returns the selected days for the year `number`. `start` is the first day of that year.
     fn year(&self, number: i64, start: i64) -> SelectedDaysOfYear {
         let mut days = match &self.years {
-            Some(years) if !years.contains(number) => DaySet::default(),
+            Some(years) if !years.contains(&number) => DaySet::default(),
             _ => self.kinds[YearKind::index_for_year(number, start)],
         };
         if !self.easter.is_empty() && !days.is_empty() {

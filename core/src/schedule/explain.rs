@@ -78,8 +78,8 @@ fn describe_cron(fields: &ExpressionFields) -> String {
     let when = words::format_times(*times);
     let (days, months) = describe_cron_days(rule);
     let daily = if days.is_empty() && when.starts_with("at") { "every day " } else { "" };
-    let years = rule.years.map_or_else(String::new, |years| {
-        let years: Vec<i64> = years.iter().collect();
+    let years = rule.years.as_ref().map_or_else(String::new, |years| {
+        let years: Vec<i64> = years.iter().copied().collect();
         match years[..] {
             [first, .., last] if last - first + 1 == years.len() as i64 => format!(", from {first} to {last}"),
             _ => {

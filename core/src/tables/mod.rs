@@ -26,7 +26,7 @@ pub use record::{LastRead, decode_record, read_record};
 pub use staged::{Change, Changes, StagedView};
 
 use crate::error::StorageFault;
-use crate::hash::Fnv;
+use crate::hash::stable_hash;
 use crate::history::minute::MinuteTotals;
 use crate::limits::{BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOINTS_KEPT, MISSED_THRESHOLD_MS};
 use crate::tables::codec::{Kind, encode};
@@ -311,13 +311,10 @@ impl SchedulerMetadata {
     /// Mixes `written`, the hash of one log entry's changes, into the `history` hash. Also stores a checkpoint in `compare` once every
     /// `COMPARE_INTERVAL_ENTRIES` entries.
     pub(crate) fn update_history_hash(&mut self, index: u64, written: u64) {
-        let mut hash = Fnv::default();
-        hash.add(&written.to_be_bytes());
         // Also hash this metadata record's checksum, which is the last four bytes of the encoded record. The record contains the previous
         // `history` hash, so each hash depends on the one before it.
         let counters = encode(Kind::Meta, &*self);
-        hash.add(&counters[counters.len() - 4..]);
-        self.history = hash.finish();
+        self.history = stable_hash(&[&written.to_be_bytes()[..], &counters[counters.len() - 4..]].concat());
         let newest = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;
         if index / COMPARE_INTERVAL_ENTRIES > newest / COMPARE_INTERVAL_ENTRIES {
             self.compare.rotate_left(1);
