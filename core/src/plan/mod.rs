@@ -473,13 +473,9 @@ fn plan_open_range(
 ) -> Option<FireItem> {
     let end = due.calendars().next_closed_start(cursor).map_or(end, |at| at.min(end));
     let fresh_from = now.plus_millis(1 - MISSED_THRESHOLD_MS);
-    let old = decide_overdue_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
-    let mut runs = old.runs;
-    let mut last = old.last;
-    let mut next = match last {
-        Some(last) => due.next_after(last),
-        None => NextOccurrence::At(cursor),
-    };
+    let (mut runs, mut missed) = decide_overdue_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
+    let mut last = runs.last().copied().or(missed.as_ref().map(|missed| missed.last));
+    let mut next = last.map_or(NextOccurrence::At(cursor), |last| due.next_after(last));
     while let NextOccurrence::At(at) = next {
         if at >= end || runs.len() >= RUNS_PER_TASK_FIRING_MAX {
             break;
@@ -490,48 +486,24 @@ fn plan_open_range(
     }
     // `last` is never `None` here, because at least the occurrence at `cursor` is due.
     last?;
-    let mut item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
-    item.runs = runs;
     // Count the missed occurrences last, so that counting cannot use up the step budget that the searches above need.
-    item.missed = old.missed.map(|missed| {
-        let (count, all) = due.count_in(cursor, missed.to, MISSED_COUNT_MAX);
-        MissedRange {
-            first: cursor,
-            last: missed.last,
-            count: count.max(1),
-            is_count_exact: all,
-            reason: missed.reason,
-        }
-    });
-    Some(item)
+    if let Some(missed) = &mut missed {
+        let (count, is_exact) = due.count_in(cursor, missed.last.plus_millis(1), MISSED_COUNT_MAX);
+        (missed.count, missed.is_count_exact) = (count.max(1), is_exact);
+    }
+    Some(FireItem { runs, missed, ..fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now)) })
 }
 
-/// The missed-run policy's decision about occurrences that are overdue by `MISSED_THRESHOLD_MS` or more.
-#[derive(Default)]
-struct OverdueDecision {
-    runs: Vec<Timestamp>,
-    missed: Option<MissedOccurrences>,
-    /// The last occurrence that this decision covers.
-    last: Option<Timestamp>,
-}
-
-/// A range of occurrences that do not run. The range starts at the task's stored next run time.
-struct MissedOccurrences {
-    last: Timestamp,
-    /// End of the range, exclusive.
-    to: Timestamp,
-    reason: NoRunReason,
-}
-
+/// Decides on the occurrences before `fresh_from`. Returns the times to run and the missed range, which the caller must count.
 fn decide_overdue_occurrences(
     policy: &Policy,
     due: &Occurrences<'_>,
     (cursor, end): (Timestamp, Timestamp),
     fresh_from: Timestamp,
     now: Timestamp,
-) -> OverdueDecision {
+) -> (Vec<Timestamp>, Option<MissedRange>) {
     if cursor >= fresh_from {
-        return OverdueDecision::default();
+        return (Vec::new(), None);
     }
     let (mut runs, reason) = select_late_runs(policy, due, cursor, fresh_from, now);
     let missed_to = runs.first().copied().unwrap_or(fresh_from).min(end);
@@ -539,16 +511,14 @@ fn decide_overdue_occurrences(
     // `FireItem` handles them.
     runs.retain(|at| *at < end);
     let last = due.latest_in(cursor, missed_to);
-    let mut missed = last.map(|last| MissedOccurrences { last, to: missed_to, reason });
+    let mut missed = last.map(|last| MissedRange { last, ..MissedRange::single(cursor, reason) });
     if runs.is_empty() && missed.is_none() {
         // The time `cursor` is no longer an occurrence of the schedule, so record it as missed. This happens if new time zone data or a new
         // release has changed the schedule's times since `cursor` was computed.
-        missed =
-            Some(MissedOccurrences { last: cursor, to: cursor.plus_millis(1), reason: NoRunReason::NoLongerScheduled });
+        missed = Some(MissedRange::single(cursor, NoRunReason::NoLongerScheduled));
     }
     runs.truncate(RUNS_PER_TASK_FIRING_MAX);
-    let last = runs.last().copied().or(missed.as_ref().map(|missed| missed.last));
-    OverdueDecision { runs, missed, last }
+    (runs, missed)
 }
 
 /// Applies the missed-run policy to the occurrences before `fresh_from`. Returns the occurrences that still run, and the reason why the
