@@ -41,6 +41,11 @@ impl Timestamp {
         Self::from_millis(self.0.saturating_add(ms))
     }
 
+    /// Returns the time that is `ms` milliseconds later, at most [`Timestamp::MAX`].
+    pub const fn later_by(self, ms: u64) -> Self {
+        Self::from_millis(self.0.saturating_add_unsigned(ms))
+    }
+
     /// Returns how many milliseconds `self` is after `earlier`; negative when it is before.
     pub const fn millis_since(self, earlier: Self) -> i64 {
         self.0.saturating_sub(earlier.0)

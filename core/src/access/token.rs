@@ -98,7 +98,7 @@ impl NewToken {
             hash: self.hash,
             rights: self.rights.clone(),
             exchange: self.exchange,
-            expires_at: expiry_time(now, self.lifetime_ms),
+            expires_at: self.lifetime_ms.map(|ms| now.later_by(ms)),
             calls_per_second_max: self.calls_per_second_max,
             created_at: now,
             by: by.to_owned(),
@@ -125,14 +125,10 @@ impl AccessToken {
         AccessToken {
             hash,
             exchange: None,
-            expires_at: expiry_time(now, lifetime_ms),
+            expires_at: lifetime_ms.map(|ms| now.later_by(ms)),
             created_at: now,
             last_used: None,
             ..self.clone()
         }
     }
-}
-
-fn expiry_time(now: Timestamp, lifetime_ms: Option<u64>) -> Option<Timestamp> {
-    lifetime_ms.map(|ms| now.plus_millis(i64::try_from(ms).unwrap_or(i64::MAX)))
 }

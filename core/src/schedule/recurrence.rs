@@ -188,7 +188,7 @@ impl Recurrence {
         // Add the SplitMix64 increment constant before mixing, because the mixer maps an input of 0 to 0.
         let bits = (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
         let delay = splitmix64_finalize(bits) % most.max(1);
-        nominal.plus_millis(i64::try_from(delay).unwrap_or(i64::MAX))
+        nominal.later_by(delay)
     }
 
     /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
@@ -268,9 +268,7 @@ impl Recurrence {
     /// scheduled time, even if that time has passed. The caller decides whether to accept such a late one-shot task.
     pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         match &self.kind {
-            RecurrenceKind::AfterAcceptance { delay_ms } => {
-                NextOccurrence::At(from.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)))
-            }
+            RecurrenceKind::AfterAcceptance { delay_ms } => NextOccurrence::At(from.later_by(*delay_ms)),
             RecurrenceKind::Once(at) => NextOccurrence::At(*at),
             RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_) | RecurrenceKind::Manual => {
                 self.next_after(from.plus_millis(-1))

@@ -78,9 +78,7 @@ impl Schedule {
     /// its run is created in the same step that accepts the task.
     pub fn resolve_delay(self, accepted_at: Timestamp) -> Self {
         match self {
-            Schedule::In { delay_ms } => {
-                Schedule::At(accepted_at.plus_millis(i64::try_from(delay_ms).unwrap_or(i64::MAX)))
-            }
+            Schedule::In { delay_ms } => Schedule::At(accepted_at.later_by(delay_ms)),
             other => other,
         }
     }

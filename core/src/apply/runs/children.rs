@@ -63,7 +63,7 @@ pub(crate) fn expand(
 
 /// Returns the end of a grace period that begins now.
 pub(crate) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
-    now.plus_millis(i64::try_from(status.policy.grace_ms).unwrap_or(i64::MAX))
+    now.later_by(status.policy.grace_ms)
 }
 
 fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Run {

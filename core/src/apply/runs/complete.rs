@@ -445,7 +445,7 @@ impl EndingAttempt<'_, '_> {
     }
 
     /// Requeues the run, so that its next attempt can start after `delay_ms`.
-    fn requeue(self, delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
+    fn requeue(self, mut delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
         if let Some(stop) = self.old.stopping {
             return self.stop_run(stop);
         }
@@ -457,28 +457,27 @@ impl EndingAttempt<'_, '_> {
             return self.stop_run(StopReason::Replaced);
         }
         let Self { ctx, status, old, mut new, .. } = self;
-        let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
         // If the action is still running remotely, keep the run's queue and placement, because the next worker must be able to reattach to
         // the action.
-        let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_reattach);
+        let goes_on = delay_ms == 0 && new.attempts.last().is_some_and(|last| last.can_reattach);
         if new.child.is_none() && !goes_on {
             new.adopt_policy(status);
         }
         if new.policy.group != old.policy.group {
             // The run has moved to another concurrency group. Force a short delay, because delaying the run frees its place in the old
             // group.
-            delay = delay.max(1);
+            delay_ms = delay_ms.max(1);
         }
-        let until = ctx.now().plus_millis(delay);
+        let until = ctx.now().later_by(delay_ms);
         let (task, was_lost) = (new.id.task, old.state.is_lost());
         let is_deferred = if was_lost {
             // Apply the overlap policy again, because other runs may have started while this run was LOST.
             ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred
         } else {
-            delay == 0 && ctx.defer_if_overlapping(status, &mut new)?
+            delay_ms == 0 && ctx.defer_if_overlapping(status, &mut new)?
         };
-        new.has_lost_turn = was_lost && delay > 0 && new.child.is_none() && new.origin.yields();
-        new.state = match (delay, old.state) {
+        new.has_lost_turn = was_lost && delay_ms > 0 && new.child.is_none() && new.origin.yields();
+        new.state = match (delay_ms, old.state) {
             (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
             // Compute the state again, because a child run is bound to one worker, which may be gone by now.
             (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,

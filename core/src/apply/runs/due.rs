@@ -29,8 +29,7 @@ pub(crate) fn deadline(run: &Run) -> Option<Timestamp> {
     if cannot_be_stopped || run.tries_before.is_some() || run.origin.is_backfill() {
         return None;
     }
-    let within = i64::try_from(run.policy.finish_within_ms?).unwrap_or(i64::MAX);
-    Some(run.scheduled_at.plus_millis(within))
+    Some(run.scheduled_at.later_by(run.policy.finish_within_ms?))
 }
 
 pub(crate) fn process_due_runs(ctx: &mut ApplyContext<'_>, runs: &[RunId]) -> Result<Reply, HandlerError> {

@@ -95,9 +95,8 @@ impl ApplyContext<'_> {
         status.add_live_run(run);
         if run.origin == RunOrigin::CatchUp {
             let every = status.policy.catch_up_every_ms;
-            let pace = i64::try_from(every).unwrap_or(i64::MAX);
             let now = self.now();
-            let until = status.caught_up_at.map_or(now, |last| last.plus_millis(pace).max(now));
+            let until = status.caught_up_at.map_or(now, |last| last.later_by(every).max(now));
             status.caught_up_at = Some(until);
             if until > now {
                 run.state = RunState::Pending(Delayed { until });
