@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// A task's serial number, assigned on acceptance and never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct TaskId(pub u64);
 
 impl fmt::Display for TaskId {
@@ -57,7 +57,7 @@ impl fmt::Display for TaskRef {
 }
 
 /// Identifies a run of a task. Its string form is `task:number`, such as `42:3`. Run numbers start at 1.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct RunId {
     /// The task.
     pub task: TaskId,

@@ -72,16 +72,10 @@ impl NextOccurrenceFacts {
         let soon = next.plus_millis(CALENDAR_END_WARNING_MS);
         let over = occurrences.calendars().last_closed_times().filter(|(_, end)| *end < soon);
         let over = over.map(|(name, end)| (name.to_owned(), end)).collect();
-        let Some((name, stretch)) = occurrences.calendars().closed_interval_at(next) else {
-            return Self { after_pause, over, ..Self::default() };
-        };
-        Self {
-            after_pause,
-            over,
-            closed: Some((name.to_owned(), stretch.to)),
-            needs: None,
-            open: Some(next_run(occurrences.next_allowed_by_calendars(next), next)),
-        }
+        let closed =
+            occurrences.calendars().closed_interval_at(next).map(|(name, stretch)| (name.to_owned(), stretch.to));
+        let open = closed.is_some().then(|| next_run(occurrences.next_allowed_by_calendars(next), next));
+        Self { after_pause, closed, open, over, needs: None }
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Requirements that a worker must meet to take a run. The ready list groups runs into classes, and all runs in a class have the same
 /// requirements.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WorkerRequirements {
     /// The namespace that the worker must have access to.
     pub namespace: String,
@@ -50,11 +50,7 @@ impl WorkerRequirements {
             namespace: namespace.to_owned(),
             queue: queue.map(str::to_owned),
             placement: placement.clone(),
-            avoid: None,
-            worker: None,
-            is_backfill: false,
-            isolation: None,
-            releases: None,
+            ..Self::default()
         }
     }
 

@@ -25,7 +25,7 @@ use crate::run::steps::{RunSteps, SubtaskLink};
 use crate::task::trace::TraceContext;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
-use WaitReason::{Blocked, Delayed, Ready};
+use WaitReason::{Blocked, Delayed};
 use serde::{Deserialize, Serialize};
 
 /// The class (partition of the ready list) that holds parent runs. Parent runs are kept apart because they wait for their children to be
@@ -33,9 +33,10 @@ use serde::{Deserialize, Serialize};
 pub const PARENT_CLASS: u64 = u64::MAX;
 
 /// Origin of a run.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum RunOrigin {
     /// The task's schedule created the run.
+    #[default]
     Scheduled,
     /// A manual trigger created the run. The value is the key of the trigger request, which is carried out at most once.
     Manual(Option<RequestKey>),
@@ -294,7 +295,7 @@ pub struct Need {
 }
 
 /// The record of a run.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Run {
     /// Run id.
     pub id: RunId,
@@ -397,41 +398,9 @@ impl Run {
             scheduled_at,
             policy: status.policy.run.clone(),
             namespace: status.namespace.clone(),
-            params: Vec::new(),
-            inputs: Vec::new(),
-            state: RunState::Pending(Ready),
-            stopping: None,
-            has_left_group: false,
-            tries: 0,
-            tries_before: None,
-            reattach_try: None,
-            losses: 0,
-            attempts_count: 0,
-            attempts: Vec::new(),
-            assigned_at: None,
-            started_at: None,
-            ran_ms: None,
-            ended_at: None,
-            exit_code: None,
-            reason: RunReason::None,
-            output_tail: Vec::new(),
-            stale_reports: 0,
-            snoozes: 0,
-            snoozed_since: None,
             queue: status.queue.clone(),
-            result: Vec::new(),
-            by: String::new(),
-            trace: None,
-            child: None,
-            children: None,
-            needs: Vec::new(),
-            time_before_jitter: None,
-            has_lost_turn: false,
-            rate_timer: None,
             releases: status.releases(),
-            call: None,
-            steps: None,
-            subtask: None,
+            ..Self::default()
         }
     }
 

@@ -75,6 +75,12 @@ pub enum WaitReason {
     Ready,
 }
 
+impl Default for RunState {
+    fn default() -> Self {
+        Self::Pending(WaitReason::Ready)
+    }
+}
+
 impl RunState {
     /// Returns the state's name as it appears in the API, on the command line and in the docs.
     pub fn as_str(self) -> &'static str {

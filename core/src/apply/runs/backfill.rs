@@ -49,12 +49,7 @@ pub(crate) fn backfill(
         } else {
             InitialRunState::Deferred
         };
-        let new = NewRun {
-            origin: RunOrigin::Backfill(item.request.clone()),
-            scheduled_at: *at,
-            params: Vec::new(),
-            inputs: Vec::new(),
-        };
+        let new = NewRun { origin: RunOrigin::Backfill(item.request.clone()), scheduled_at: *at, ..NewRun::default() };
         created.push((ctx.create_run(id, &mut status, new, place)?, *at));
     }
     if at_once {

@@ -34,6 +34,7 @@ use crate::time::Timestamp;
 use crate::workers::session::Session;
 
 /// Properties of a new run.
+#[derive(Default)]
 pub(crate) struct NewRun {
     pub(crate) origin: RunOrigin,
     pub(crate) scheduled_at: Timestamp,

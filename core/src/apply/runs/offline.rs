@@ -125,7 +125,7 @@ fn create_run(
             _ => {}
         }
     }
-    let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: at, params: Vec::new(), inputs: Vec::new() };
+    let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: at, ..NewRun::default() };
     let id = ctx.create_run(task, status, new, InitialRunState::Ready)?;
     let run = ctx.listed_run(id)?;
     if run.is_parent() { ctx.create_only_child(status, &run, &session.worker) } else { Ok(run) }

@@ -122,7 +122,7 @@ fn fire_task(
         let outage = *at < leader_since && !late;
         let origin =
             if late && status.kind == ScheduleKind::Periodic { RunOrigin::CatchUp } else { RunOrigin::Scheduled };
-        let mut new = NewRun { origin, scheduled_at: *at, params: Vec::new(), inputs: Vec::new() };
+        let mut new = NewRun { origin, scheduled_at: *at, ..NewRun::default() };
         if let Some(followed) = followed.take() {
             new.follow(followed);
         }

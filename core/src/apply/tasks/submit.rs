@@ -110,7 +110,7 @@ pub(crate) fn queue_task(
         status.next = NextRun::Never;
         status.last_scheduled = Some(now);
         status.occurrences += 1;
-        let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, params: Vec::new(), inputs: Vec::new() };
+        let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, ..NewRun::default() };
         // If earlier runs are still active, defer this run instead of skipping it, because it is the task's only occurrence.
         let place = ctx.place_run(id, status, &new.origin)?;
         let run = ctx.create_run(id, status, new, place)?;
