@@ -48,19 +48,21 @@ use crate::time::Timestamp;
 use crate::workers::session::Session;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 /// The caller of a command.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::Display)]
 pub enum Principal {
     /// The leader, for commands that it proposes on its own. A client's call never has this principal.
+    #[strum(to_string = "leader")]
     Leader,
     /// A holder of the cluster key, who is an admin.
+    #[strum(to_string = "key {epoch}")]
     Key {
         /// The key's epoch, see [`ClusterKeyRecord`].
         epoch: u32,
     },
     /// The holder of an access token, given by its id.
+    #[strum(to_string = "token {0}")]
     Token(u64),
 }
 
@@ -73,16 +75,6 @@ impl Principal {
             _ if matches!(request, RequestKey::Caller { key, .. } if key.starts_with("outbox:")) => 0,
             Principal::Token(id) => id,
             Principal::Leader | Principal::Key { .. } => 0,
-        }
-    }
-}
-
-impl fmt::Display for Principal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Principal::Leader => f.write_str(LEADER_NAME),
-            Principal::Key { epoch } => write!(f, "key {epoch}"),
-            Principal::Token(id) => write!(f, "token {id}"),
         }
     }
 }

@@ -3,12 +3,11 @@
 use super::AllowList;
 use crate::error::Rejection;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::str::FromStr;
 
 /// The role of a token. Five roles form a hierarchy, in which a higher role includes all lower roles: viewer, runner, submitter, operator,
 /// admin. The order of the variants is part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// Can read tasks and runs. Environment values, header values, inputs, payloads and secret URLs are hidden from this role.
@@ -55,12 +54,6 @@ impl Role {
             Role::Runner => other == self || other == Role::Viewer,
             Role::Viewer | Role::Worker | Role::Node => other == self,
         }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

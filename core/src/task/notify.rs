@@ -4,18 +4,19 @@ use crate::alerts::channel::{NO_CHANNEL, check_name};
 use crate::limits::NOTIFY_URL_BYTES_MAX;
 use crate::text::{is_http_url, is_mail_address, truncate_for_message};
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::str::FromStr;
 
 /// Maximum number of secrets that sign one webhook. During a rotation, both the new and the old secret are used.
 const SIGNING_SECRETS_MAX: usize = 2;
 
 /// Receiver of a notification.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, strum::Display)]
 pub enum NotifyTarget {
     /// A [channel](crate::alerts::channel), by name.
+    #[strum(transparent)]
     Channel(String),
     /// An `http`, `https` or `mailto` address. The rules of the task's namespace must allow it.
+    #[strum(transparent)]
     Address(String),
 }
 
@@ -62,14 +63,17 @@ pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
 }
 
 /// An item of the policy `notify`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, strum::Display)]
 pub enum NotifyRule {
     /// A rule that is just a receiver, without a prefix such as `end=`. The receiver is notified of the task's
     /// [problems](crate::alerts::problem).
+    #[strum(transparent)]
     Problems(NotifyTarget),
     /// `end=TO`: the receiver is notified whenever a run ends.
+    #[strum(to_string = "end={0}")]
     End(NotifyTarget),
     /// The rule `none`, which turns off notifications to the default channels.
+    #[strum(to_string = "none")]
     NoDefault,
 }
 
@@ -79,23 +83,6 @@ impl NotifyRule {
         match self {
             Self::Problems(to) | Self::End(to) => Some(to),
             Self::NoDefault => None,
-        }
-    }
-}
-
-impl fmt::Display for NotifyTarget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Channel(text) | Self::Address(text)) = self;
-        f.write_str(text)
-    }
-}
-
-impl fmt::Display for NotifyRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Problems(to) => write!(f, "{to}"),
-            Self::End(to) => write!(f, "end={to}"),
-            Self::NoDefault => f.write_str(NO_CHANNEL),
         }
     }
 }
