@@ -152,6 +152,11 @@ pub enum Rejection {
     },
 }
 
+/// Rejects a field if `is_invalid`. With `format_args!` as the problem, a valid field costs no allocation.
+pub(crate) fn reject_if(is_invalid: bool, field: &str, problem: impl ToString) -> Result<(), Rejection> {
+    if is_invalid { Err(Rejection::invalid(field, problem.to_string())) } else { Ok(()) }
+}
+
 impl Rejection {
     /// Returns the rejection of an invalid field.
     pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {

@@ -1,6 +1,6 @@
 //! Allow lists.
 
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use crate::limits;
 use crate::task::validate;
 use serde::{Deserialize, Serialize};
@@ -63,9 +63,7 @@ impl AllowList {
     pub(crate) fn check(&self, field: &str) -> Result<(), Rejection> {
         let most = limits::ALLOW_LIST_NAMES_MAX;
         let Some(names) = &self.0 else { return Ok(()) };
-        if names.len() > most {
-            return Err(Rejection::invalid(field, format!("{} names given, at most {most}", names.len())));
-        }
+        reject_if(names.len() > most, field, format_args!("{} names given, at most {most}", names.len()))?;
         names.iter().try_for_each(|name| validate::validate_name(field, name))
     }
 }

@@ -2,7 +2,7 @@
 //! issues an ordinary access token.
 
 use super::{Grant, Rights, Role};
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use crate::limits;
 use crate::task::validate;
 use serde::{Deserialize, Serialize};
@@ -93,17 +93,22 @@ impl SignOnRule {
     fn check(&self) -> Result<(), Rejection> {
         let most = limits::RULE_CLAIMS_MAX;
         // Require at least one claim, because a rule without claims would match everyone who has an account at the provider.
-        if !(1..=most).contains(&self.claims.len()) {
-            return Err(Rejection::invalid("claims", format!("expected 1 to {most}, for example groups=ops")));
-        }
+        reject_if(
+            !(1..=most).contains(&self.claims.len()),
+            "claims",
+            format_args!("expected 1 to {most}, for example groups=ops"),
+        )?;
         for text in self.claims.keys().chain(self.claims.values()) {
             validate::validate_name("claims", text)?;
         }
-        if self.grant.role.is_for_workers() || self.grant.role == Role::Node {
-            let problem =
-                format!("{} is not for people; expected viewer, runner, submitter, operator or admin", self.grant.role);
-            return Err(Rejection::invalid("role", problem));
-        }
+        reject_if(
+            self.grant.role.is_for_workers() || self.grant.role == Role::Node,
+            "role",
+            format_args!(
+                "{} is not for people; expected viewer, runner, submitter, operator or admin",
+                self.grant.role
+            ),
+        )?;
         Rights::from(self.grant.clone()).check()
     }
 }

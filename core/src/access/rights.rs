@@ -1,7 +1,7 @@
 //! Roles and rights.
 
 use super::AllowList;
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
@@ -182,30 +182,31 @@ impl Rights {
         let role = self.role;
         // The roles `Admin` and `Node` must have access to all namespaces. An admin could bypass a restriction anyway, by creating a new
         // token.
-        if matches!(role, Role::Admin | Role::Node) && !self.namespaces.is_any() {
-            return Err(Rejection::invalid(
-                "namespaces",
-                format!("the role {role} has access to all namespaces; choose another role, or no namespaces"),
-            ));
-        }
+        reject_if(
+            matches!(role, Role::Admin | Role::Node) && !self.namespaces.is_any(),
+            "namespaces",
+            format_args!("the role {role} has access to all namespaces; choose another role, or no namespaces"),
+        )?;
         for (field, list) in [("workers", &self.workers), ("queues", &self.queues), ("labels", &self.labels)] {
-            if !role.is_for_workers() && !list.is_any() {
-                return Err(Rejection::invalid(
-                    field,
-                    format!("only tokens with the role worker or app have {field}, and this one has the role {role}"),
-                ));
-            }
+            reject_if(
+                !role.is_for_workers() && !list.is_any(),
+                field,
+                format_args!("only tokens with the role worker or app have {field}, and this one has the role {role}"),
+            )?;
             list.check(field)?;
         }
-        if !self.tasks.is_any() && role != Role::Runner {
-            let problem = format!("only the role runner can be limited to tasks, and this is the role {role}");
-            return Err(Rejection::invalid("tasks", problem));
-        }
+        reject_if(
+            !self.tasks.is_any() && role != Role::Runner,
+            "tasks",
+            format_args!("only the role runner can be limited to tasks, and this is the role {role}"),
+        )?;
         // Rights that are limited to certain tasks must also be limited to certain namespaces. That way, access to all namespaces always
         // implies access to all tasks.
-        if !self.tasks.is_any() && self.namespaces.is_any() {
-            return Err(Rejection::invalid("tasks", "are names within namespaces; give these, too"));
-        }
+        reject_if(
+            !self.tasks.is_any() && self.namespaces.is_any(),
+            "tasks",
+            "are names within namespaces; give these, too",
+        )?;
         self.tasks.check("tasks")?;
         self.namespaces.check("namespaces")
     }

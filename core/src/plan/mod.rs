@@ -8,7 +8,7 @@ mod demands;
 pub use demands::WorkerRequirements;
 
 use crate::command::{DueOccurrences, FireItem};
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use crate::history::ledger::{CalendarSkippedRange, MissedRange};
 use crate::ids::TaskId;
 use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, MISSED_THRESHOLD_MS, RUNS_PER_TASK_FIRING_MAX};
@@ -252,26 +252,20 @@ pub fn plan_backfill(
     to: Timestamp,
     now: Timestamp,
 ) -> Result<Vec<Timestamp>, Rejection> {
-    if to > now {
-        return Err(Rejection::invalid(
-            "to",
-            format!("{to} is after now, {now}; the schedule itself runs future occurrences"),
-        ));
-    }
-    if from > to {
-        return Err(Rejection::invalid("from", format!("{from} is after the end of the range, {to}")));
-    }
+    reject_if(to > now, "to", format_args!("{to} is after now, {now}; the schedule itself runs future occurrences"))?;
+    reject_if(from > to, "from", format_args!("{from} is after the end of the range, {to}"))?;
     let mut times = Vec::new();
     let mut next = occurrences.next_allowed_by_calendars(from.plus_millis(-1));
     loop {
         match next {
             NextOccurrence::At(at) if at <= to => {
-                if times.len() == BACKFILL_MAX {
-                    let problem = format!(
+                reject_if(
+                    times.len() == BACKFILL_MAX,
+                    "from",
+                    format_args!(
                         "more than {BACKFILL_MAX} occurrences lie between {from} and {to}; give a shorter range"
-                    );
-                    return Err(Rejection::invalid("from", problem));
-                }
+                    ),
+                )?;
                 times.push(at);
                 next = occurrences.next_allowed_by_calendars(at);
             }

@@ -3,7 +3,7 @@
 //! Errors refer to a task's fields by their names in a task document. Each client can translate these names into its own terms.
 
 use crate::calendar::{CalendarSource, CalendarSpec, SUPPORTED_DAYS};
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use crate::limits;
 use crate::schedule::{Bounds, ClosedTimePolicy, Interval, Schedule, format_duration};
 use crate::task::{Policy, ScheduleKind, TaskSpec};
@@ -35,22 +35,20 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
                 ),
             ));
         }
-        if text.contains(',') {
-            return Err(Rejection::invalid(
-                "name",
-                format!("{text:?} has a comma, which separates names in a list; expected for example \"load-north\""),
-            ));
-        }
+        reject_if(
+            text.contains(','),
+            "name",
+            format_args!("{text:?} has a comma, which separates names in a list; expected for example \"load-north\""),
+        )?;
     }
     let can_be_job = spec.name.is_some()
         && spec.action.queue.as_deref().is_some_and(crate::run::queue::is_application_queue)
         && (spec.schedule.is_periodic() || spec.schedule == Schedule::Manual);
-    if spec.action.is_job && !can_be_job {
-        return Err(Rejection::invalid(
-            "action.job",
-            "needs a name, a queue of an application, and a recurring or manual schedule",
-        ));
-    }
+    reject_if(
+        spec.action.is_job && !can_be_job,
+        "action.job",
+        "needs a name, a queue of an application, and a recurring or manual schedule",
+    )?;
     validate_count("labels", spec.labels.len(), limits::LABELS_MAX)?;
     for (label, value) in &spec.labels {
         validate_name("labels", label)?;
@@ -82,10 +80,8 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
     let has_its_own_times = !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
     let Bounds { not_before, until, expires, count, jitter, calendars, on_closed } = bounds;
     let only_periodic = "goes with a schedule that recurs: every, cron or rrule";
-    for (field, at) in [("not_before", not_before), ("until", until), ("expires", expires)] {
-        if at.is_some_and(|at| at <= Timestamp::MIN || at >= Timestamp::MAX) {
-            return Err(Rejection::invalid(format!("schedule.{field}"), "is outside the years 1 to 9999"));
-        }
+    for (field, at) in [("schedule.not_before", not_before), ("schedule.until", until), ("schedule.expires", expires)] {
+        at.map_or(Ok(()), |at| validate_instant(field, at))?;
     }
     if kind != ScheduleKind::Periodic {
         let given = [
@@ -98,36 +94,30 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
             return Err(Rejection::invalid(format!("schedule.{field}"), only_periodic));
         }
     }
-    if !calendars.is_empty() && !has_its_own_times {
-        return Err(Rejection::invalid(
-            "schedule.calendars",
-            "goes with a schedule that has times of its own: at, in, every, cron or rrule",
-        ));
-    }
+    reject_if(
+        !calendars.is_empty() && !has_its_own_times,
+        "schedule.calendars",
+        "goes with a schedule that has times of its own: at, in, every, cron or rrule",
+    )?;
     if *on_closed != ClosedTimePolicy::Skip && (calendars.is_empty() || kind != ScheduleKind::Periodic) {
         return Err(Rejection::invalid(
             "schedule.on_closed",
             format!("{} goes with a calendar, and a schedule that recurs: cron or rrule", on_closed.as_str()),
         ));
     }
-    if kind != ScheduleKind::OneShot && expires.is_some() {
-        return Err(Rejection::invalid(
-            "schedule.expires",
-            "goes with a schedule that occurs once: now, at, in or after; until ends one that recurs",
-        ));
-    }
+    reject_if(
+        kind != ScheduleKind::OneShot && expires.is_some(),
+        "schedule.expires",
+        "goes with a schedule that occurs once: now, at, in or after; until ends one that recurs",
+    )?;
     if let (Some(from), Some(to)) = (not_before, until)
         && from > to
     {
         return Err(Rejection::invalid("schedule.until", format!("{to} is before not_before, {from}")));
     }
-    if *count == Some(0) {
-        return Err(Rejection::invalid("schedule.count", "is 0; expected at least 1, for example 10"));
-    }
+    reject_if(*count == Some(0), "schedule.count", "is 0; expected at least 1, for example 10")?;
     if let Some(jitter) = jitter {
-        if jitter.ms == 0 {
-            return Err(Rejection::invalid("schedule.jitter", "is 0; leave it out for none"));
-        }
+        reject_if(jitter.ms == 0, "schedule.jitter", "is 0; leave it out for none")?;
         validate_duration("schedule.jitter", jitter.ms)?;
     }
     validate_calendar_names(calendars)
@@ -137,9 +127,11 @@ fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
     validate_count("schedule.calendars", calendars.len(), limits::TASK_CALENDARS_MAX)?;
     for (index, calendar) in calendars.iter().enumerate() {
         validate_name("schedule.calendars", calendar)?;
-        if calendars[..index].contains(calendar) {
-            return Err(Rejection::invalid("schedule.calendars", format!("{calendar:?} is given twice")));
-        }
+        reject_if(
+            calendars[..index].contains(calendar),
+            "schedule.calendars",
+            format_args!("{calendar:?} is given twice"),
+        )?;
     }
     Ok(())
 }
@@ -152,25 +144,21 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
     validate_text("description", &calendar.description)?;
     validate_name("zone", &calendar.zone)?;
     let (given, most) = (calendar.entry_count(), limits::CALENDAR_ENTRIES_MAX);
-    if given > most {
-        return Err(Rejection::invalid(
-            "entries",
-            format!("{given} days and intervals, at most {most} in one calendar; split it, a task may name several"),
-        ));
-    }
+    reject_if(
+        given > most,
+        "entries",
+        format_args!("{given} days and intervals, at most {most} in one calendar; split it, a task may name several"),
+    )?;
     if let Some(day) = calendar.days.iter().find(|day| !SUPPORTED_DAYS.contains(*day)) {
         return Err(Rejection::invalid("days", format!("{day} days from 1970-01-01 is outside the years 1 to 9999")));
     }
     for Interval { from, to } in &calendar.intervals {
-        if from >= to {
-            return Err(Rejection::invalid(
-                "intervals",
-                format!("{from} to {to} has no length; expected FROM before TO"),
-            ));
-        }
-        if *from <= Timestamp::MIN || *to >= Timestamp::MAX {
-            return Err(Rejection::invalid("intervals", format!("{from} to {to} is outside the years 1 to 9999")));
-        }
+        reject_if(from >= to, "intervals", format_args!("{from} to {to} has no length; expected FROM before TO"))?;
+        reject_if(
+            *from <= Timestamp::MIN || *to >= Timestamp::MAX,
+            "intervals",
+            format_args!("{from} to {to} is outside the years 1 to 9999"),
+        )?;
     }
     calendar.source.as_deref().map_or(Ok(()), validate_calendar_source)
 }
@@ -205,18 +193,21 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
 /// Fails if the name is empty, is too long, contains control characters, or begins or ends with a space.
 pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::NAME_BYTES_MAX;
-    if text.is_empty() || text.len() > most {
-        return Err(Rejection::invalid(field, format!("has {} bytes, expected 1 to {most}", text.len())));
-    }
-    if text.chars().any(char::is_control) {
-        let problem = format!("{text:?} contains a control character; expected for example \"nightly\"");
-        return Err(Rejection::invalid(field, problem));
-    }
-    if text.trim() != text {
-        let problem = format!("{text:?} begins or ends with a space; expected for example \"nightly\"");
-        return Err(Rejection::invalid(field, problem));
-    }
-    Ok(())
+    reject_if(
+        text.is_empty() || text.len() > most,
+        field,
+        format_args!("has {} bytes, expected 1 to {most}", text.len()),
+    )?;
+    reject_if(
+        text.chars().any(char::is_control),
+        field,
+        format_args!("{text:?} contains a control character; expected for example \"nightly\""),
+    )?;
+    reject_if(
+        text.trim() != text,
+        field,
+        format_args!("{text:?} begins or ends with a space; expected for example \"nightly\""),
+    )
 }
 
 /// Validates free text, such as a description, a note or a message.
@@ -225,18 +216,12 @@ pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
 /// Fails if the text is too long.
 pub fn validate_text(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::TEXT_BYTES_MAX;
-    if text.len() > most {
-        return Err(Rejection::invalid(field, format!("has {} bytes, at most {most}", text.len())));
-    }
-    Ok(())
+    reject_if(text.len() > most, field, format_args!("has {} bytes, at most {most}", text.len()))
 }
 
 /// Checks the number of items in a list.
 pub(crate) fn validate_count(field: &str, given: usize, most: usize) -> Result<(), Rejection> {
-    if given > most {
-        return Err(Rejection::invalid(field, format!("{given} given, at most {most}")));
-    }
-    Ok(())
+    reject_if(given > most, field, format_args!("{given} given, at most {most}"))
 }
 
 /// Validates the parameters with which a run is triggered.
@@ -260,25 +245,19 @@ pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Reject
         }
     }
     let bytes: usize = params.iter().map(|(key, value)| key.len() + value.len()).sum();
-    if bytes > limits::TRIGGER_PARAMS_BYTES_MAX {
-        let problem = format!("{bytes} bytes together, at most {}", limits::TRIGGER_PARAMS_BYTES_MAX);
-        return Err(Rejection::invalid("params", problem));
-    }
-    Ok(())
+    reject_if(
+        bytes > limits::TRIGGER_PARAMS_BYTES_MAX,
+        "params",
+        format_args!("{bytes} bytes together, at most {}", limits::TRIGGER_PARAMS_BYTES_MAX),
+    )
 }
 
 fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
-    let instant = |field: &str, at: Timestamp| {
-        if at <= Timestamp::MIN || at >= Timestamp::MAX {
-            return Err(Rejection::invalid(field, "is outside the years 1 to 9999"));
-        }
-        Ok(())
-    };
     match schedule {
-        Schedule::At(at) => instant("schedule.at", *at),
+        Schedule::At(at) => validate_instant("schedule.at", *at),
         Schedule::In { delay_ms } => validate_duration("schedule.in", *delay_ms),
-        Schedule::Every { anchor, .. } => instant("schedule.anchor", *anchor),
-        Schedule::Rrule { dtstart, .. } => instant("schedule.dtstart", *dtstart),
+        Schedule::Every { anchor, .. } => validate_instant("schedule.anchor", *anchor),
+        Schedule::Rrule { dtstart, .. } => validate_instant("schedule.dtstart", *dtstart),
         Schedule::After { parents, .. } if parents.is_empty() || parents.len() > limits::UPSTREAMS_MAX => {
             Err(Rejection::invalid(
                 "schedule.after",
@@ -286,12 +265,16 @@ fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
             ))
         }
         Schedule::Before { event, before_ms } => {
-            instant("schedule.at", *event)?;
+            validate_instant("schedule.at", *event)?;
             validate_duration("schedule.before", *before_ms)?;
-            instant("schedule.before", schedule.instant().unwrap_or(Timestamp::MIN))
+            validate_instant("schedule.before", schedule.instant().unwrap_or(Timestamp::MIN))
         }
         _ => Ok(()),
     }
+}
+
+fn validate_instant(field: &str, at: Timestamp) -> Result<(), Rejection> {
+    reject_if(at <= Timestamp::MIN || at >= Timestamp::MAX, field, "is outside the years 1 to 9999")
 }
 
 /// Checks a duration in milliseconds.

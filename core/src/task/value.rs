@@ -143,13 +143,11 @@ impl PolicyValue<'_> {
                 *group = Some(ConcurrencyGroup { name, limit });
             }
             PolicyValue::Group(group) => {
-                let read = text.rsplit_once(':').and_then(|(name, limit)| {
-                    let limit = limit.trim().parse().ok().filter(|limit| (1..=GROUP_LIMIT_MAX).contains(limit))?;
-                    Some((name.to_owned(), limit))
-                });
-                let expected = format!("NAME:LIMIT with a limit from 1 to {GROUP_LIMIT_MAX}");
-                let (name, limit) = read.filter(|(name, _)| is_valid_name(name)).ok_or_else(|| not(&expected))?;
-                *group = Some(ConcurrencyGroup { name, limit });
+                let invalid = || not(&format!("NAME:LIMIT with a limit from 1 to {GROUP_LIMIT_MAX}"));
+                let (name, limit) =
+                    text.rsplit_once(':').filter(|(name, _)| is_valid_name(name)).ok_or_else(invalid)?;
+                let limit = parse_in_range(limit.trim(), &(1..=GROUP_LIMIT_MAX)).map_err(|_| invalid())?;
+                *group = Some(ConcurrencyGroup { name: name.to_owned(), limit });
             }
             PolicyValue::Labels(labels) => {
                 let (label, value) = text.split_once('=').ok_or_else(|| not("KEY=VALUE"))?;
@@ -163,10 +161,11 @@ impl PolicyValue<'_> {
                     return Err(format!("more than {LABELS_MAX} labels are given"));
                 }
             }
-            PolicyValue::Url(url) => {
-                let is_url = is_http_url(text) && text.len() <= NOTIFY_URL_BYTES_MAX;
-                let expected = format!("an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes");
-                *url = Some(is_url.then(|| text.to_owned()).ok_or_else(|| not(&expected))?);
+            PolicyValue::Url(url) if is_http_url(text) && text.len() <= NOTIFY_URL_BYTES_MAX => {
+                *url = Some(text.to_owned())
+            }
+            PolicyValue::Url(_) => {
+                return Err(not(&format!("an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes")));
             }
             PolicyValue::Tasks(names) => {
                 for name in text.split(',').map(str::trim) {

@@ -4,7 +4,7 @@
 //! metadata services that give out credentials. Checking host names would not help, because the owner of a name decides what it resolves
 //! to. So the check applies to IP addresses: to a literal address in the URL, and to each resolved address just before it is dialled.
 
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use crate::limits;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
@@ -237,10 +237,7 @@ impl EgressRule {
     /// Checks that the rule does not list too many ranges.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
         let (given, most) = (self.networks.len(), limits::ALLOW_LIST_NAMES_MAX);
-        if given <= most {
-            return Ok(());
-        }
-        Err(Rejection::invalid("http", format!("{given} ranges given, at most {most}")))
+        reject_if(given > most, "http", format_args!("{given} ranges given, at most {most}"))
     }
 }
 

@@ -8,7 +8,7 @@ use crate::alerts::report::Incident;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::config::Config;
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use crate::limits::{CHANNELS_MAX, NAMESPACES_MAX};
 use crate::tables::{Key, keys};
 use crate::task::{NotifyRule, NotifyTarget, Policy};
@@ -24,11 +24,11 @@ pub(super) fn set(
 ) -> Result<Reply, HandlerError> {
     check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
     let all = Channel::read_all(&ctx.staged)?;
-    if all.len() >= CHANNELS_MAX && all.iter().all(|channel| channel.name != name) {
-        return Err(
-            Rejection::invalid("name", format!("there are {CHANNELS_MAX} channels, which is the maximum")).into()
-        );
-    }
+    reject_if(
+        all.len() >= CHANNELS_MAX && all.iter().all(|channel| channel.name != name),
+        "name",
+        format_args!("there are {CHANNELS_MAX} channels, which is the maximum"),
+    )?;
     let channel = Channel { name: name.to_owned(), format, destination: destination.to_owned(), changed_at: ctx.now() };
     ctx.put(&Key::Channel(name), &channel);
     ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
@@ -80,10 +80,11 @@ impl ApplyContext<'_> {
                 continue;
             };
             let format = self.require_channel("policy.notify", name)?.format;
-            if format.tracks_incidents() && matches!(rule, NotifyRule::End(_)) {
-                let problem = format!("channel {name:?} has the format {}, which takes only problems", format.as_str());
-                return Err(Rejection::invalid("policy.notify", problem).into());
-            }
+            reject_if(
+                format.tracks_incidents() && matches!(rule, NotifyRule::End(_)),
+                "policy.notify",
+                format_args!("channel {name:?} has the format {}, which takes only problems", format.as_str()),
+            )?;
         }
         Ok(())
     }

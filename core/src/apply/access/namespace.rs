@@ -3,7 +3,7 @@
 use crate::access::{Namespace, NamespaceRules};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::limits;
 use crate::tables::Key;
 use crate::task::{TaskStatus, validate};
@@ -23,11 +23,11 @@ pub(super) fn set(
     require_unchanged("namespace", name, generation, old.as_ref().map_or(0, |old| old.generation))?;
     let most = limits::NAMESPACES_MAX;
     if old.is_none() {
-        if ctx.meta.namespaces >= most {
-            let problem =
-                format!("{most} namespaces have rules, which is the maximum; delete the rules of another one");
-            return Err(Rejection::invalid("namespace", problem).into());
-        }
+        reject_if(
+            ctx.meta.namespaces >= most,
+            "namespace",
+            format_args!("{most} namespaces have rules, which is the maximum; delete the rules of another one"),
+        )?;
         ctx.meta.namespaces += 1;
     }
     let record = Namespace { rules: rules.clone(), generation: ctx.index() };

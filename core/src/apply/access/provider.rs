@@ -7,7 +7,7 @@ use crate::access::{
 };
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::{LeaderHint, Reply};
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::limits;
 use crate::tables::{Key, Table, View, decode_trailing_number, keys};
 use crate::task::validate;
@@ -23,9 +23,11 @@ pub(super) fn set(
     let old: Provider = ctx.get(&Key::Provider(name))?.unwrap_or_default();
     require_unchanged("provider", name, Some(new.generation.wrapping_sub(1)), old.generation)?;
     let most = limits::PROVIDERS_MAX;
-    if old.generation == 0 && keys::Provider::prefix().scan(&ctx.staged, most)?.len() >= most {
-        return Err(Rejection::invalid("name", format!("there are {most} providers, which is the maximum")).into());
-    }
+    reject_if(
+        old.generation == 0 && keys::Provider::prefix().scan(&ctx.staged, most)?.len() >= most,
+        "name",
+        format_args!("there are {most} providers, which is the maximum"),
+    )?;
     let is_same_client = old.is_same_client(new);
     if secret.is_some() || !is_same_client {
         remove_if_present(ctx, Provider::SECRET_NAMESPACE, name)?;

@@ -3,7 +3,7 @@
 use crate::access::{AllowList, EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::limits;
 use crate::tables::{Key, keys};
 use crate::task::validate;
@@ -41,10 +41,11 @@ pub(super) fn store(
     if old.is_none() {
         let most = limits::SECRETS_MAX;
         let in_namespace = keys::Secret::with(namespace).scan(&ctx.staged, most)?.len();
-        if in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX {
-            let problem = "there are too many secrets; delete those that are no longer needed".to_owned();
-            return Err(Rejection::invalid("name", problem).into());
-        }
+        reject_if(
+            in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX,
+            "name",
+            "there are too many secrets; delete those that are no longer needed",
+        )?;
         ctx.meta.secrets += 1;
     }
     let secret =
@@ -76,10 +77,7 @@ pub(super) fn remove_if_present(ctx: &mut ApplyContext<'_>, namespace: &str, nam
 
 pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
     let (size, most) = (value.ciphertext.len(), limits::SECRET_BYTES_MAX);
-    if size <= most {
-        return Ok(());
-    }
-    Err(Rejection::invalid("value", format!("has {size} bytes, at most {most}")))
+    reject_if(size > most, "value", format_args!("has {size} bytes, at most {most}"))
 }
 
 pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {

@@ -6,7 +6,7 @@ use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::call::Call;
 use crate::command::Reply;
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::ledger::MissedRange;
 use crate::ids::TaskId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
@@ -50,11 +50,11 @@ pub(crate) fn update(
 
 pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Reply, HandlerError> {
     ctx.caller.check_call(Call::DismissProblem, Some(&id.namespace))?;
-    if ProblemKind::OBSERVED.contains(&id.kind) {
-        return Err(
-            Rejection::invalid("problem", format!("{id} cannot be dismissed; it closes when its cause ends")).into()
-        );
-    }
+    reject_if(
+        ProblemKind::OBSERVED.contains(&id.kind),
+        "problem",
+        format_args!("{id} cannot be dismissed; it closes when its cause ends"),
+    )?;
     if Problem::read(&ctx.staged, id)?.is_none() {
         return Err(Rejection::not_found(format!("problem {id} in namespace {:?}", id.namespace)).into());
     }

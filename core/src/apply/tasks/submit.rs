@@ -5,7 +5,7 @@ use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
 use crate::command::{LeaderHint, Reply, SpoolAction};
 use crate::config::Config;
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::TaskId;
 use crate::run::RunOrigin;
 use crate::run::reason::StopReason;
@@ -46,12 +46,13 @@ pub(crate) fn submit(
     ctx.require_task_quota(&spec.namespace)?;
     if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
         let (kept, most) = (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
-        if kept >= most {
-            let problem = format!(
+        reject_if(
+            kept >= most,
+            "name",
+            format_args!(
                 "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, raise the setting, or omit the name"
-            );
-            return Err(Rejection::invalid("name", problem).into());
-        }
+            ),
+        )?;
     }
     ctx.meta.last_task = id.0;
     let by = ctx.by.clone();

@@ -7,7 +7,7 @@ use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::{task_reply, with_dependents};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use crate::command::{DueOccurrences, Reply};
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::run::WaitReason::{Blocked, Paused, Ready};
@@ -107,22 +107,21 @@ fn check_update(
         return Err(Rejection::invalid("schedule", problem).into());
     }
     let job_name = |spec: &TaskSpec| spec.name.clone().filter(|_| spec.action.is_job);
-    if job_name(spec) != job_name(&stored.spec) {
-        let problem = format!(
+    reject_if(
+        job_name(spec) != job_name(&stored.spec),
+        "action.job",
+        format_args!(
             "cannot be added to task {id} or removed from it, and a job cannot be renamed; dequeue the task first"
-        );
-        return Err(Rejection::invalid("action.job", problem).into());
-    }
-    if spec.namespace != stored.spec.namespace {
-        return Err(Rejection::invalid(
-            "namespace",
-            format!(
-                "task {id} is in namespace {:?} and stays there; enqueue a new one in {:?}",
-                stored.spec.namespace, spec.namespace
-            ),
-        )
-        .into());
-    }
+        ),
+    )?;
+    reject_if(
+        spec.namespace != stored.spec.namespace,
+        "namespace",
+        format_args!(
+            "task {id} is in namespace {:?} and stays there; enqueue a new one in {:?}",
+            stored.spec.namespace, spec.namespace
+        ),
+    )?;
     if let Some(name) = spec.name.as_ref().filter(|_| spec.name != stored.spec.name)
         && let Some(by) = ctx.get(&Key::Name(&spec.namespace, name))?
     {

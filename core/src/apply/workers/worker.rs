@@ -4,7 +4,7 @@
 use crate::access::Principal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::{LeaderHint, Reply};
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::SessionId;
 use crate::limits;
 use crate::tables::{Key, keys};
@@ -19,16 +19,14 @@ pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Res
     }
     require_worker(ctx, worker)?;
     let drained = keys::Drained::prefix().scan(&ctx.staged, limits::DRAINED_WORKERS_MAX)?;
-    if drained.len() >= limits::DRAINED_WORKERS_MAX {
-        return Err(Rejection::invalid(
-            "worker",
-            format!(
-                "{} workers are drained, which is the maximum; undrain workers that no longer exist",
-                drained.len()
-            ),
-        )
-        .into());
-    }
+    reject_if(
+        drained.len() >= limits::DRAINED_WORKERS_MAX,
+        "worker",
+        format_args!(
+            "{} workers are drained, which is the maximum; undrain workers that no longer exist",
+            drained.len()
+        ),
+    )?;
     let record =
         DrainedWorker { worker: worker.to_owned(), since: ctx.now(), by: ctx.by.clone(), note: note.to_owned() };
     ctx.put(&Key::Drained(worker), &record);
