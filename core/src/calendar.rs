@@ -7,7 +7,6 @@
 //! A calendar can take its contents from an iCalendar file ([`CalendarSource`]). The leader reads the file every day, and updates the
 //! calendar if the contents have changed.
 
-use crate::limits;
 use crate::schedule::{ClosedTimes, Interval, ScheduleError, Zones, day_bounds, merge_intervals};
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
@@ -162,17 +161,6 @@ pub fn calendars_in_use(status: &TaskStatus) -> &[String] {
 
 /// The days that a calendar may name, as days since 1970-01-01: 0001-01-01 to 9999-12-31.
 pub const SUPPORTED_DAYS: std::ops::RangeInclusive<i32> = -719_162..=2_932_896;
-
-/// Returns the error message for a namespace, or a cluster, that has the maximum number of calendars.
-pub(crate) fn too_many_calendars_message(in_namespace: bool) -> String {
-    if in_namespace {
-        let most = limits::CALENDARS_MAX;
-        format!("the namespace has {most} calendars, the maximum; delete one that no task uses")
-    } else {
-        let most = limits::CALENDARS_TOTAL_MAX;
-        format!("there are {most} calendars, the maximum; delete one that no task uses")
-    }
-}
 
 #[cfg(test)]
 mod tests {

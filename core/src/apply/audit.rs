@@ -35,18 +35,25 @@ struct PendingAuditLine {
 }
 
 impl PendingAuditLines {
-    /// Adds an audit line for a backup that a node has made.
-    pub(crate) fn add_backup(&mut self, principal: Principal, name: &str, address: Option<IpAddr>, content: &str) {
+    /// Adds an object to the line for a caller's successful calls.
+    pub(crate) fn add_done(
+        &mut self,
+        call: Call,
+        principal: Principal,
+        name: &str,
+        address: Option<IpAddr>,
+        object: String,
+    ) {
         let shared = AuditLineKey {
-            log: AuditLogPart::for_call(Call::Backup),
+            log: AuditLogPart::for_call(call),
             principal: Some(principal),
             address,
-            call: Call::Backup,
+            call,
             is_refused: false,
         };
         let line = self.0.entry(shared).or_default();
         name.clone_into(&mut line.name);
-        line.objects.push(content.to_owned());
+        line.objects.push(object);
     }
 
     /// Adds an audit line for rejected calls that the leader has counted.
@@ -72,19 +79,7 @@ pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigi
     let Some(object) = describe_changed_object(&item.command, reply) else {
         return;
     };
-    let call = call_to_authorize(item);
-    let shared = AuditLineKey {
-        log: AuditLogPart::for_call(call),
-        principal: Some(item.principal),
-        address: item.address,
-        call,
-        is_refused: false,
-    };
-    let line = ctx.lines.0.entry(shared).or_default();
-    if line.name.is_empty() {
-        line.name.clone_from(&ctx.caller.name);
-    }
-    line.objects.push(object);
+    ctx.lines.add_done(call_to_authorize(item), item.principal, &ctx.caller.name, item.address, object);
 }
 
 /// Describes the object that a command has changed, such as `task 42`. Returns `None` for worker reports and internal bookkeeping, which

@@ -54,7 +54,8 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
     }
     ctx.delete(&Key::Channel(name));
     ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelDeleted)?;
-    secret::remove(ctx, ADDRESS_NAMESPACE, name)
+    secret::remove_if_present(ctx, ADDRESS_NAMESPACE, name)?;
+    Ok(Reply::Done)
 }
 
 impl ApplyContext<'_> {

@@ -10,6 +10,7 @@ mod token;
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{AccessToken, Principal, TokenExchangeTerms, unauthenticated_error};
+use crate::call::Call;
 use crate::command::{AccessChange, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
@@ -53,7 +54,7 @@ pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
         AccessChange::TokensUsed { ids } => token::record_token_use(ctx, ids),
         AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
         AccessChange::BackupMade { principal, name, address, content } => {
-            ctx.lines.add_backup(*principal, name, *address, content);
+            ctx.lines.add_done(Call::Backup, *principal, name, *address, content.clone());
             Ok(Reply::Done)
         }
     }?;

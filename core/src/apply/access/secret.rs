@@ -56,11 +56,6 @@ pub(super) fn store(
 
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
     validate::validate_name("namespace", namespace)?;
-    remove(ctx, namespace, name)
-}
-
-/// Deletes a secret. Unlike `delete`, this also accepts the cluster's internal namespaces.
-pub(super) fn remove(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
     if remove_if_present(ctx, namespace, name)? { Ok(Reply::Done) } else { Err(secret_not_found(namespace, name)) }
 }
 

@@ -2,7 +2,7 @@
 //! checked only when an occurrence is due.
 
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
-use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
+use crate::calendar::{Calendar, CalendarSpec, SourceStatus};
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
@@ -105,13 +105,17 @@ fn require_unused(ctx: &ApplyContext<'_>, namespace: &str, name: &str) -> Result
 
 /// Adjusts the number of calendars.
 fn update_calendar_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i64) -> Result<(), HandlerError> {
-    let key = Key::CalendarCount(namespace);
-    let before: u64 = ctx.get(&key)?.unwrap_or(0);
-    if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
-        return Err(Rejection::invalid("name", too_many_calendars_message(before >= limits::CALENDARS_MAX)).into());
-    }
+    let count = ctx.add_to_count(&Key::CalendarCount(namespace), change)?;
     ctx.meta.calendars = ctx.meta.calendars.saturating_add_signed(change);
-    ctx.put_or_delete(&key, &before.saturating_add_signed(change));
+    for (subject, count, most) in [
+        ("the namespace has", count, limits::CALENDARS_MAX),
+        ("there are", ctx.meta.calendars, limits::CALENDARS_TOTAL_MAX),
+    ] {
+        if change > 0 && count > most {
+            let problem = format!("{subject} {most} calendars, the maximum; delete one that no task uses");
+            return Err(Rejection::invalid("name", problem).into());
+        }
+    }
     Ok(())
 }
 
