@@ -317,6 +317,12 @@ impl<'a> ApplyContext<'a> {
         visible.ok_or_else(|| task_not_found(id))
     }
 
+    /// Returns the id and the [status](Self::status) of the task that a command names.
+    pub(crate) fn find_task(&self, task: &TaskRef) -> Result<(TaskId, TaskStatus), HandlerError> {
+        let id = self.resolve_task_ref(task)?;
+        Ok((id, self.status(id)?))
+    }
+
     /// Like [`Self::status`], but cheap if it is called for the same task again.
     pub(crate) fn shared_status(&self, id: TaskId) -> Result<Rc<TaskStatus>, HandlerError> {
         let status = self.last_status.read(&self.staged, Key::Status(id))?;

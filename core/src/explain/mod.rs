@@ -377,7 +377,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];
     if let Some((task, status)) = &job {
         let name = task.spec.name.as_deref().unwrap_or_default();
-        let used = run.tries.saturating_sub(run.tries_before.unwrap_or(0));
+        let used = run.tries_in_round();
         lines.push(format!("It calls job {name:?}, and has used {used} of {} tries.", run.tries_max(status)));
         if run.state == RunState::Failed && run.failure_cause().is_none() && run.subtask.is_none() {
             lines.push("It was dismissed, and no longer counts as a failure of its job.".to_owned());

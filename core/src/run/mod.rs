@@ -417,8 +417,12 @@ impl Run {
 
     /// Whether the run gets another try if its newest attempt fails.
     pub(crate) fn has_try_left(&self, status: &TaskStatus) -> bool {
-        self.tries.saturating_sub(self.tries_before.unwrap_or(0)) < self.tries_max(status)
-            && self.attempts.last().is_none_or(|last| !last.at_most_once)
+        self.tries_in_round() < self.tries_max(status) && self.attempts.last().is_none_or(|last| !last.at_most_once)
+    }
+
+    /// Returns the number of tries since the run was created or last retried by an operator.
+    pub(crate) fn tries_in_round(&self) -> u32 {
+        self.tries.saturating_sub(self.tries_before.unwrap_or(0))
     }
 
     /// Decrements `losses` if the attempt `token` has expired and was counted as a loss. This is called when the attempt's worker turns out

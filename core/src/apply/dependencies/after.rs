@@ -33,8 +33,7 @@ impl ApplyContext<'_> {
         let previous = std::mem::take(&mut status.waits_for);
         let mut has_runs_to_follow = false;
         for upstream in upstreams {
-            let found = self.resolve_task_ref(upstream).and_then(|id| Ok((id, self.status(id)?)));
-            let (id, upstream_status) = match found {
+            let (id, upstream_status) = match self.find_task(upstream) {
                 // An upstream task must be in the same namespace as its downstream task. A task in another namespace is reported as
                 // unknown.
                 Ok((id, found)) if found.namespace == status.namespace => (id, found),

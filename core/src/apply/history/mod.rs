@@ -19,8 +19,7 @@ pub(crate) fn delete(
     numbers: &[u64],
     lines_before: Option<Timestamp>,
 ) -> Result<Reply, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     let mut status = old.clone();
     let mut runs = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {

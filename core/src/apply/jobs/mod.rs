@@ -27,8 +27,7 @@ pub(crate) fn publish(
     policy: Option<&PolicySpec>,
     retires: bool,
 ) -> Result<Reply, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     reject_if_dequeued(id, &old, "publish the job again")?;
     let mut status = old.clone();
     let job = status.job.as_mut().ok_or_else(|| not_a_job(task))?;

@@ -30,8 +30,7 @@ pub(crate) fn change_calls(
     action: SweepAction,
     filter: &CallFilter,
 ) -> Result<Sweep, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     if action == SweepAction::Retry {
         reject_if_dequeued(id, &old, "calls of a dequeued job cannot be retried")?;
     }

@@ -23,8 +23,7 @@ pub(crate) fn backfill(
     repeat: bool,
 ) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     if matches!(old.state, TaskState::Terminated | TaskState::Spooled) || old.kind != ScheduleKind::Periodic {
         let expected = "only a recurring task that was not dequeued can be backfilled";
         return Err(wrong_task_state(id, &old, expected).into());

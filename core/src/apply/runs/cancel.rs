@@ -23,8 +23,7 @@ pub(crate) fn cancel_all(
     task: &TaskRef,
     only_backfills: bool,
 ) -> Result<Reply, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     // Cancel the deferred runs first, because ending a live run would start a deferred run.
     let numbers = old.deferred.iter().chain(&old.live).chain(&old.lost);
     let mut runs = Vec::new();

@@ -369,7 +369,7 @@ impl EndingAttempt<'_, '_> {
     fn fail_try(mut self, cause: Cause, delay_ms: Option<u64>) -> Result<(), StorageFault> {
         self.end(AttemptEnd::Failure);
         let (policy, max) = (self.status.policy.tries, self.old.tries_max(self.status));
-        let done = self.new.tries.saturating_sub(self.new.tries_before.unwrap_or(0));
+        let done = self.new.tries_in_round();
         if !self.new.has_try_left(self.status) {
             return self.fail_run(RunReason::Failed(cause));
         }

@@ -84,7 +84,7 @@ pub(crate) fn apply_changed_tries(
     for id in ids {
         // The run may be gone by now. Failing a child earlier in this loop can end other runs, which retention may then delete.
         let Some(old) = ctx.find_run(id)? else { continue };
-        let done = old.tries.saturating_sub(old.tries_before.unwrap_or(0));
+        let done = old.tries_in_round();
         let has_failed = old.attempts.last().is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
         if done == 0 || !has_failed || old.state.is_terminal() {
             continue;

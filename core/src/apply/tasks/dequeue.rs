@@ -11,8 +11,7 @@ use crate::task::{NextRun, TaskState};
 const DEQUEUED_ADVICE: &str = "it was already dequeued";
 
 pub(crate) fn dequeue(ctx: &mut ApplyContext<'_>, task: &TaskRef, kill: bool) -> Result<Reply, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let status = ctx.status(id)?;
+    let (id, status) = ctx.find_task(task)?;
     reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
     // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel calls that were made after it.
     if ctx.is_spooling() && status.job.is_none() {

@@ -18,8 +18,7 @@ pub(crate) fn move_task(
     next: NextRun,
     due: Option<&DueOccurrences>,
 ) -> Result<Reply, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     reject_if_task_ended(id, &old)?;
     require_generation(id, &old, generation)?;
     // Check that the task's calendars still exist. One can be missing if the task ended, the calendar was then deleted, and a manual run

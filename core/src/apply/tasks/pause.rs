@@ -18,8 +18,7 @@ pub(crate) fn pause(
     until: Option<Timestamp>,
     note: &str,
 ) -> Result<Reply, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     if old.state.is_ended() {
         return Err(wrong_task_state(id, &old, "only a task that can still run can be paused").into());
     }
@@ -44,8 +43,7 @@ pub(crate) fn resume(
     next: NextRun,
     paused: Option<&MissedRange>,
 ) -> Result<Reply, HandlerError> {
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     if old.pause.is_none() {
         return Err(wrong_task_state(id, &old, "it is not paused").into());
     }

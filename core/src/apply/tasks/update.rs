@@ -27,8 +27,7 @@ pub(crate) fn update(
     due: Option<&DueOccurrences>,
 ) -> Result<Reply, HandlerError> {
     ctx.require_task_channels(policy)?;
-    let id = ctx.resolve_task_ref(task)?;
-    let old = ctx.status(id)?;
+    let (id, old) = ctx.find_task(task)?;
     let stored = ctx.task(id)?;
     if !old.state.is_ended() {
         require_generation(id, &old, generation)?;
