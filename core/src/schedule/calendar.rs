@@ -11,9 +11,6 @@ use super::positions::BySetPositions;
 use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::times::TimesOfDay;
 
-/// Cost of counting the days in one period (year, month, week or day), in steps of the search budget.
-const DAY_COUNTING_STEP_COST: u32 = 4;
-
 /// The unit of a recurrence rule's INTERVAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Period {
@@ -167,69 +164,5 @@ impl WallClockRule {
             Period::Day => 1,
         };
         self.positions.excludes_all(days, self.times.len())
-    }
-
-    /// Returns the nth occurrence, counted from 1.
-    pub(super) fn nth(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let found = if self.positions.keeps_all() {
-            self.nth_without_bysetpos(number, steps)
-        } else {
-            self.nth_with_bysetpos(number, steps)
-        }?;
-        not_after(found, self.end)
-    }
-
-    /// Returns the nth occurrence of a rule without BYSETPOS. The rule occurs at the same times on every selected day, so the search can
-    /// advance by whole days. On the first day, it skips the times before the rule's start.
-    fn nth_without_bysetpos(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let first = self.start.div_euclid(DAY_S);
-        let on_first = self.next_day(first, steps)? == first;
-        let skipped = if on_first { self.times.count_before(self.start.rem_euclid(DAY_S)) } else { 0 };
-        let index = number - 1 + skipped;
-        let day = self.nth_day(index / self.times.len(), steps)?;
-        Ok(day * DAY_S + self.times.nth_second(index % self.times.len()))
-    }
-
-    /// Returns the nth occurrence of a rule with BYSETPOS. It goes through the periods and counts the times that BYSETPOS keeps.
-    fn nth_with_bysetpos(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let mut left = number;
-        let mut day = self.start.div_euclid(DAY_S);
-        loop {
-            day = self.next_day(day, steps)?;
-            steps.consume(self.positions.cost(), day * DAY_S)?;
-            let (first, end) = self.period_bounds(day);
-            let set_len = self.days.count(first, end) * self.times.len();
-            let mut from = self.count_candidates_before(first, self.start);
-            while let Some(index) = self.positions.next_kept_index(set_len, from) {
-                steps.consume(self.positions.cost(), day * DAY_S)?;
-                left -= 1;
-                if left == 0 {
-                    let day =
-                        self.days.nth_selected_day(first, end, index / self.times.len()).ok_or(SearchError::End)?;
-                    return Ok(day * DAY_S + self.times.nth_second(index % self.times.len()));
-                }
-                from = index + 1;
-            }
-            day = end;
-        }
-    }
-
-    /// Returns the nth selected day since the rule's start. `number` is zero-based.
-    fn nth_day(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let mut left = number;
-        let mut day = self.start.div_euclid(DAY_S);
-        loop {
-            day = self.next_day(day, steps)?;
-            // If the interval is 1, no period is skipped, so the days of a whole year can be counted at once.
-            let end = match self.interval {
-                1 => civil::year_start(civil::year_from_day(day) + 1),
-                _ => self.period_bounds(day).1,
-            };
-            steps.consume(DAY_COUNTING_STEP_COST, day * DAY_S)?;
-            match left.checked_sub(self.days.count(day, end)) {
-                Some(rest) => (left, day) = (rest, end),
-                None => return self.days.nth_selected_day(day, end, left).ok_or(SearchError::End),
-            }
-        }
     }
 }

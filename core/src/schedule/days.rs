@@ -157,7 +157,7 @@ pub(super) struct SelectedDaysOfYear {
     /// The first day of the year, in days since 1970-01-01.
     start: i64,
     /// The first day of the next year.
-    pub(super) end: i64,
+    end: i64,
     days: DaySet,
 }
 
@@ -198,13 +198,6 @@ impl SelectedDays {
     /// Whether the selection is empty for every possible year. Days that are selected relative to Easter are not taken into account.
     pub(super) fn is_empty(&self) -> bool {
         self.kinds.iter().all(DaySet::is_empty)
-    }
-
-    /// Whether every day is selected.
-    pub(super) fn contains_every_day(&self) -> bool {
-        self.easter.is_empty()
-            && self.years.is_none()
-            && self.kinds.iter().enumerate().all(|(i, days)| days.count(0, 366) == if i % 3 == 2 { 366 } else { 365 })
     }
 
     /// Returns the largest number of selected days in any month if `months` is true, or in any year otherwise.
@@ -367,10 +360,10 @@ mod tests {
     #[test]
     fn all_days_follow_the_length_of_the_year() {
         let all = SelectedDays::new(|_| (0..366).collect(), Vec::new());
-        assert!(all.contains_every_day());
+
         assert_eq!(all.count(civil::year_start(2023), civil::year_start(2027)), 365 + 366 + 365 + 365);
         let easter = SelectedDays::new(|_| (0..366).collect(), vec![0, 1]);
-        assert!(!easter.contains_every_day() && !easter.is_empty());
+        assert!(!easter.is_empty());
         assert_eq!(easter.count(civil::year_start(2023), civil::year_start(2027)), 8);
     }
 }

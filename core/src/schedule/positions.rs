@@ -37,20 +37,6 @@ impl BySetPositions {
         // period.
         self.next_kept_index(days * per_day, 0).is_none()
     }
-
-    /// Returns how many of a period's `len` candidate times BYSETPOS keeps.
-    pub(super) fn count(&self, len: u64) -> u64 {
-        if self.keeps_all() {
-            return len;
-        }
-        let mut kept = 0;
-        let mut from = 0;
-        while let Some(index) = self.next_kept_index(len, from) {
-            kept += 1;
-            from = index + 1;
-        }
-        kept
-    }
 }
 
 #[cfg(test)]
@@ -61,11 +47,10 @@ mod tests {
     fn positions_beyond_the_period_length_are_ignored() {
         let all = BySetPositions::default();
         assert_eq!(
-            (all.next_kept_index(3, 0), all.next_kept_index(3, 2), all.next_kept_index(3, 3), all.count(7)),
-            (Some(0), Some(2), None, 7)
+            (all.next_kept_index(3, 0), all.next_kept_index(3, 2), all.next_kept_index(3, 3)),
+            (Some(0), Some(2), None)
         );
         let some = BySetPositions(vec![-1, 2, -4, 9]);
         assert_eq!([0, 1, 2, 4].map(|from| some.next_kept_index(4, from)), [Some(0), Some(1), Some(3), None]);
-        assert_eq!([4, 1, 2, 0, 10].map(|length| some.count(length)), [3, 1, 1, 0, 4]);
     }
 }

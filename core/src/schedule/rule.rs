@@ -125,7 +125,7 @@ impl Rule {
         }
         match &self.engine {
             RuleKind::Wall(calendar) => self.next_by_wall_clock(calendar, from, zone, dst, steps),
-            RuleKind::Absolute(slots) => slots.nth_from(from, 1, self.end, zone, steps),
+            RuleKind::Absolute(slots) => slots.next_occurrence(from, self.end, zone, steps),
         }
     }
 
@@ -222,25 +222,24 @@ impl Rule {
         dst: DstPolicy,
     ) -> Result<(), ScheduleError> {
         let steps = &mut RemainingSearchSteps::default();
-        let walking = (dst.skipped_time_policy() == SkippedTimePolicy::Skip
+        let counts_instants = (dst.skipped_time_policy() == SkippedTimePolicy::Skip
             || dst.repeated_time_policy() == RepeatedTimePolicy::Both)
             && !zone.is_utc();
-        let last = match &self.engine {
-            RuleKind::Wall(calendar) if walking => {
-                let mut last = self.next_by_wall_clock(calendar, self.begin, zone, dst, steps);
-                let mut left = count - 1;
-                while let (Ok(found), true) = (last, left > 0) {
-                    let taken = steps.consume(ZONE_LOOKUP_STEPS, found);
-                    last = taken.and_then(|()| self.next_by_wall_clock(calendar, found + 1, zone, dst, steps));
-                    left -= 1;
-                }
-                last
-            }
-            RuleKind::Wall(calendar) => calendar.nth(count, steps),
-            RuleKind::Absolute(slots) => slots.nth(count, self.end, zone, steps),
+        // Unless clock changes add or drop occurrences, a rule on the wall clock is counted in local time.
+        let local = match &self.engine {
+            RuleKind::Wall(calendar) if !counts_instants => Some(calendar),
+            _ => None,
         };
+        let start = local.map_or(self.begin, |calendar| calendar.start);
+        let last: SearchResult = (0..count).try_fold(start - 1, |last, _| {
+            steps.consume(ZONE_LOOKUP_STEPS, last)?;
+            match local {
+                Some(calendar) => calendar.next_occurrence(last + 1, steps),
+                None => self.next(last + 1, zone, dst, steps),
+            }
+        });
         match (last, &mut self.engine) {
-            (Ok(last), RuleKind::Wall(calendar)) if !walking => calendar.end = last,
+            (Ok(last), RuleKind::Wall(calendar)) if !counts_instants => calendar.end = last,
             (Ok(last), _) => self.end = last,
             // Keep the existing end, because the rule has fewer than COUNT occurrences in the supported range of dates.
             (Err(SearchError::End), _) => {}

@@ -8,7 +8,7 @@
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
 use super::positions::BySetPositions;
-use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
+use super::search::{RemainingSearchSteps, SearchError, SearchResult};
 use super::times::TimesOfDay;
 use super::zone::Zone;
 
@@ -80,17 +80,15 @@ impl AbsoluteRule {
         Self { unit, grid: SlotGrid::new(interval, unit, filter), days, filter, expand, positions, origin, start }
     }
 
-    /// Returns the nth occurrence in `from..=end`, counted from 1.
-    pub(super) fn nth_from(
+    /// Returns the first occurrence in `from..=end`.
+    pub(super) fn next_occurrence(
         &self,
         from: i64,
-        number: u64,
         end: i64,
         zone: &Zone,
         steps: &mut RemainingSearchSteps,
     ) -> SearchResult {
         let mut from = from.max(self.start);
-        let mut left = number;
         loop {
             if from > end {
                 return Err(SearchError::End);
@@ -98,22 +96,10 @@ impl AbsoluteRule {
             let offset = zone.offset_at(from);
             let change = zone.next_change(from);
             let to = change.unwrap_or(i64::MAX).min(end.saturating_add(1)).saturating_add(offset);
-            let mut stretch = LocalTimeRange { from: from + offset, to, offset };
-            let missed = loop {
-                match self.next_in_range(stretch, steps) {
-                    Ok(found) if left == 1 => return Ok(found - offset),
-                    Ok(found) => {
-                        left -= 1;
-                        stretch.from = found + 1;
-                        steps.consume(2, found - offset)?;
-                    }
-                    Err(missed) => break missed,
-                }
-            };
-            match (missed, change) {
-                (SearchError::Budget { until }, _) => return Err(SearchError::Budget { until: until - offset }),
-                (SearchError::End, Some(change)) => from = change,
-                (SearchError::End, None) => return Err(SearchError::End),
+            match self.next_in_range(LocalTimeRange { from: from + offset, to, offset }, steps) {
+                Ok(found) => return Ok(found - offset),
+                Err(SearchError::Budget { until }) => return Err(SearchError::Budget { until: until - offset }),
+                Err(SearchError::End) => from = change.ok_or(SearchError::End)?,
             }
             steps.consume(OFFSET_PERIOD_STEP_COST, from)?;
         }
@@ -215,77 +201,6 @@ impl AbsoluteRule {
                 (hits, hits == passes)
             }
             None => ((day + 1) * per_day, false),
-        }
-    }
-
-    /// Returns the rule's nth occurrence, counting from 1. Fails with `SearchError::End` if that occurrence is after `end`.
-    pub(super) fn nth(&self, number: u64, end: i64, zone: &Zone, steps: &mut RemainingSearchSteps) -> SearchResult {
-        if let Some(found) = self.nth_unfiltered(number) {
-            return not_after(found, end);
-        }
-        let (from, counted) = zone.is_utc().then(|| self.skip_days(number, steps)).flatten().unwrap_or((self.start, 0));
-        self.nth_from(from, number - counted, end, zone, steps)
-    }
-
-    /// Computes the nth occurrence directly as a multiple of the interval, which works in any time zone. Returns `None` if the rule has
-    /// filters such as BYHOUR.
-    fn nth_unfiltered(&self, number: u64) -> Option<i64> {
-        let plain = self.unit == SlotLength::Second
-            && self.filter == TimesOfDay::ALL
-            && self.days.contains_every_day()
-            && self.positions.count(1) == 1;
-        // Saturating on overflow is safe, because the result then lies beyond the end of any search.
-        let distance = i64::try_from(number - 1).unwrap_or(i64::MAX).saturating_mul(self.grid.interval);
-        plain.then_some(self.start.saturating_add(distance))
-    }
-
-    /// Speeds up the search for the nth occurrence of a UTC rule by skipping whole days. This works only if every selected day has the same
-    /// times. Returns the instant from which to continue, and the number of occurrences before that instant, which is less than `number`.
-    fn skip_days(&self, number: u64, steps: &mut RemainingSearchSteps) -> Option<(i64, u64)> {
-        let SlotGrid { slots, interval, .. } = self.grid;
-        let size = self.unit.seconds();
-        if slots % interval != 0 {
-            return None;
-        }
-        let phase = self.origin.div_euclid(size).rem_euclid(interval);
-        let passing = |from: i64| {
-            let seconds = (phase..slots).step_by(interval.unsigned_abs() as usize).map(|slot| slot * size);
-            seconds.filter(|s| *s >= from && self.filter.next(*s) == Some(*s)).count() as u64
-        };
-        let per_slot = self.positions.count(self.expand.len());
-        let per_day = passing(0) * per_slot;
-        // Count the first day separately, because the rule may start partway through that day. The rule's first slot (hour, minute or
-        // second) may be incomplete too, so find its occurrences one by one. All later slots are complete, so count their occurrences by
-        // multiplication.
-        let mut day = self.start.div_euclid(DAY_S);
-        let mut counted = 0;
-        if self.days.contains(day) {
-            let begun = self.start.div_euclid(size) * size;
-            let next = begun + size;
-            counted = passing(next - day * DAY_S) * per_slot;
-            let mut at = self.start;
-            while let Ok(found) = self.nth_from(at, 1, next - 1, &Zone::Utc, steps) {
-                counted += 1;
-                at = found + 1;
-            }
-        }
-        if counted >= number || per_day == 0 {
-            return None;
-        }
-        day += 1;
-        loop {
-            let next_year = self.days.year_at(day).end;
-            let in_year = self.days.count(day, next_year);
-            let wanted = (number - counted - 1) / per_day;
-            if wanted < in_year {
-                let day = self.days.nth_selected_day(day, next_year, wanted)?;
-                return Some((day * DAY_S, counted + wanted * per_day));
-            }
-            counted += in_year * per_day;
-            day = next_year;
-            if day > civil::LAST_DAY || steps.consume(1, day * DAY_S).is_err() {
-                return None;
-            }
         }
     }
 }

@@ -17,10 +17,6 @@ pub(super) const ALL_HOURS: u32 = (1 << 24) - 1;
 pub(super) const ALL_MINUTES_OR_SECONDS: u64 = (1 << 60) - 1;
 
 impl TimesOfDay {
-    /// Every second of the day.
-    pub(super) const ALL: Self =
-        Self { hours: ALL_HOURS, minutes: ALL_MINUTES_OR_SECONDS, seconds: ALL_MINUTES_OR_SECONDS };
-
     /// Returns the number of seconds in the set.
     pub(super) fn len(&self) -> u64 {
         u64::from(self.hours.count_ones() * self.minutes.count_ones() * self.seconds.count_ones())
@@ -116,7 +112,7 @@ mod tests {
     fn time_set_queries_match_a_second_by_second_loop() {
         let times = |hours, minutes, seconds| TimesOfDay { hours, minutes, seconds };
         for times in [
-            TimesOfDay::ALL,
+            TimesOfDay { hours: ALL_HOURS, minutes: ALL_MINUTES_OR_SECONDS, seconds: ALL_MINUTES_OR_SECONDS },
             times(1 << 23, 1 << 59, 1 << 59),
             times(0b1000_0001, 1 | 1 << 30, 0b11),
             times(ALL_HOURS, 1 << 7, 1 << 40 | 1),
