@@ -6,7 +6,7 @@
 
 use crate::error::{Rejection, reject_if};
 use crate::limits;
-use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use core::net::{IpAddr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,19 +32,6 @@ const fn can_be_public(bits: u128) -> bool {
 }
 
 impl Network {
-    const fn v4(a: u8, b: u8, c: u8, d: u8, prefix: u8) -> Self {
-        let bits = IPV4_MAPPED_PREFIX | Ipv4Addr::new(a, b, c, d).to_bits() as u128;
-        Self { bits, prefix: 96 + prefix }
-    }
-
-    /// Builds an IPv6 range from the first four 16-bit groups of its address, the last group, and the prefix length. The other groups are
-    /// zero.
-    const fn v6(groups: [u16; 4], last: u16, prefix: u8) -> Self {
-        let [a, b, c, d] = groups;
-        let bits = Ipv6Addr::new(a, b, c, d, 0, 0, 0, last).to_bits();
-        Self { bits, prefix }
-    }
-
     const fn mask(self) -> u128 {
         match self.prefix {
             0 => 0,
@@ -99,50 +86,59 @@ impl FromStr for Network {
 
 /// Special-purpose address ranges, each with a description for error messages. To allow an address in such a range, an egress rule must
 /// list exactly that range or a part of it. Listing a wider range is not enough.
-const SPECIAL_RANGES: [(Network, &str); 17] = [
-    (Network::v4(0, 0, 0, 0, 8), "unspecified"),
-    (Network::v4(100, 100, 100, 200, 32), "a cloud metadata service"),
-    (Network::v4(168, 63, 129, 16, 32), "a cloud metadata service"),
-    (Network::v4(169, 254, 0, 0, 16), "link-local"),
-    (Network::v4(192, 0, 0, 0, 24), "reserved"),
-    (Network::v4(192, 88, 99, 0, 24), "reserved"),
-    (Network::v4(224, 0, 0, 0, 4), "multicast"),
-    (Network::v4(240, 0, 0, 0, 4), "reserved"),
-    (Network::v6([0, 0, 0, 0], 0, 128), "unspecified"),
-    (Network::v6([0x64, 0xff9b, 1, 0], 0, 48), "a translation prefix"),
-    (Network::v6([0x2001, 0, 0, 0], 0, 23), "reserved"),
-    (Network::v6([0x2001, 0xdb8, 0, 0], 0, 32), "reserved"),
-    (Network::v6([0x3fff, 0, 0, 0], 0, 20), "reserved"),
-    (Network::v6([0xfd00, 0xec2, 0, 0], 0, 32), "a cloud metadata service"),
-    (Network::v6([0xfd20, 0xce, 0, 0], 0x254, 128), "a cloud metadata service"),
-    (Network::v6([0xfe80, 0, 0, 0], 0, 10), "link-local"),
-    (Network::v6([0xff00, 0, 0, 0], 0, 8), "multicast"),
+const SPECIAL_RANGES: [(&str, &str); 17] = [
+    ("0.0.0.0/8", "unspecified"),
+    ("100.100.100.200/32", "a cloud metadata service"),
+    ("168.63.129.16/32", "a cloud metadata service"),
+    ("169.254.0.0/16", "link-local"),
+    ("192.0.0.0/24", "reserved"),
+    ("192.88.99.0/24", "reserved"),
+    ("224.0.0.0/4", "multicast"),
+    ("240.0.0.0/4", "reserved"),
+    ("::/128", "unspecified"),
+    ("64:ff9b:1::/48", "a translation prefix"),
+    ("2001::/23", "reserved"),
+    ("2001:db8::/32", "reserved"),
+    ("3fff::/20", "reserved"),
+    ("fd00:ec2::/32", "a cloud metadata service"),
+    ("fd20:ce::254/128", "a cloud metadata service"),
+    ("fe80::/10", "link-local"),
+    ("ff00::/8", "multicast"),
 ];
 
 /// Private and loopback ranges. The rule `private` allows these ranges in addition to public addresses.
-const PRIVATE: [(Network, &str); 11] = [
-    (Network::v4(10, 0, 0, 0, 8), "private"),
-    (Network::v4(100, 64, 0, 0, 10), "private"),
-    (Network::v4(127, 0, 0, 0, 8), "loopback"),
-    (Network::v4(172, 16, 0, 0, 12), "private"),
-    (Network::v4(192, 0, 2, 0, 24), "private"),
-    (Network::v4(192, 168, 0, 0, 16), "private"),
-    (Network::v4(198, 18, 0, 0, 15), "private"),
-    (Network::v4(198, 51, 100, 0, 24), "private"),
-    (Network::v4(203, 0, 113, 0, 24), "private"),
-    (Network::v6([0, 0, 0, 0], 1, 128), "loopback"),
-    (Network::v6([0xfc00, 0, 0, 0], 0, 7), "private"),
+const PRIVATE: [(&str, &str); 11] = [
+    ("10.0.0.0/8", "private"),
+    ("100.64.0.0/10", "private"),
+    ("127.0.0.0/8", "loopback"),
+    ("172.16.0.0/12", "private"),
+    ("192.0.2.0/24", "private"),
+    ("192.168.0.0/16", "private"),
+    ("198.18.0.0/15", "private"),
+    ("198.51.100.0/24", "private"),
+    ("203.0.113.0/24", "private"),
+    ("::1/128", "loopback"),
+    ("fc00::/7", "private"),
 ];
 
 /// IPv6 ranges whose addresses embed an IPv4 address. The number says how many bits to shift right to extract the IPv4 address.
-const IPV4_EMBEDDING_RANGES: [(Network, u32); 5] = [
+const IPV4_EMBEDDING_RANGES: [(&str, u32); 5] = [
     // In order: IPv4-mapped, IPv4-translated, IPv4-compatible, NAT64, and 6to4 addresses.
-    (Network { bits: IPV4_MAPPED_PREFIX, prefix: 96 }, 0),
-    (Network { bits: IPV4_MAPPED_PREFIX << 16, prefix: 96 }, 0),
-    (Network { bits: 0, prefix: 96 }, 0),
-    (Network::v6([0x64, 0xff9b, 0, 0], 0, 96), 0),
-    (Network::v6([0x2002, 0, 0, 0], 0, 16), 80),
+    ("::ffff:0:0/96", 0),
+    ("::ffff:0:0:0/96", 0),
+    ("::/96", 0),
+    ("64:ff9b::/96", 0),
+    ("2002::/16", 80),
 ];
+
+/// Returns the first row of one of the tables above whose range contains the address.
+fn find_range<T: Copy>(table: &[(&str, T)], address: u128) -> Option<(Network, T)> {
+    table.iter().find_map(|(range, value)| {
+        // The tables are constants, and every test of a public address parses all their rows.
+        let range: Network = range.parse().expect("built-in ranges are valid");
+        range.contains(address).then_some((range, *value))
+    })
+}
 
 /// Returns the address to check against the egress rules. If `address` is an IPv6 address that embeds an IPv4 address, returns the embedded
 /// address.
@@ -151,8 +147,7 @@ fn canonical_address(address: IpAddr) -> u128 {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
         IpAddr::V6(address) => address.to_bits(),
     };
-    let embedded = IPV4_EMBEDDING_RANGES.iter().find(|(network, _)| network.contains(bits));
-    match embedded {
+    match find_range(&IPV4_EMBEDDING_RANGES, bits) {
         // Exclude `::` and `::1`. They lie in the IPv4-compatible range, but embed no IPv4 address.
         Some((_, at)) if bits > 1 => IPV4_MAPPED_PREFIX | ((bits >> at) & 0xffff_ffff),
         _ => bits,
@@ -209,10 +204,9 @@ impl EgressRule {
     /// Fails if the address is forbidden. The error contains the address, its kind (such as "private") and the rule.
     pub fn check(&self, address: IpAddr) -> Result<(), ForbiddenAddress> {
         let bits = canonical_address(address);
-        let kind_of =
-            |ranges: &[(Network, &'static str)]| ranges.iter().find(|(range, _)| range.contains(bits)).copied();
+
         let mut entries = self.networks.iter().filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
-        let (allowed, kind) = match (kind_of(&SPECIAL_RANGES), kind_of(&PRIVATE)) {
+        let (allowed, kind) = match (find_range(&SPECIAL_RANGES, bits), find_range(&PRIVATE, bits)) {
             (Some((range, kind)), _) => (entries.any(|entry| range.contains_network(*entry)), kind),
             (None, Some((_, kind))) => (self.base >= AddressScope::Private || entries.next().is_some(), kind),
             (None, None) if can_be_public(bits) => (self.allows_public() || entries.next().is_some(), "public"),
