@@ -353,17 +353,10 @@ impl<'a> ApplyContext<'a> {
                 self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
                 status.recent.record_occurrences_without_run(OccurrenceOutcome::Missed, *count);
             }
-            LedgerLineContent::Skipped { .. } => {
-                self.meta.skipped += 1;
-                self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
-                status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, 1);
-            }
+            LedgerLineContent::Skipped { .. } => self.count_skipped(status, 1),
             // Nothing is counted here. Occurrences that a calendar excludes (`Closed`) are counted in
             // `record_calendar_skipped_occurrences`, because only that function knows how many of them are new.
-            LedgerLineContent::DrainFailed { .. }
-            | LedgerLineContent::Closed { .. }
-            | LedgerLineContent::StaleReport { .. }
-            | LedgerLineContent::Resolved { .. } => {}
+            _ => {}
         }
         if matches!(fact, LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. }) {
             let line = status.ledger_lines;
@@ -375,6 +368,13 @@ impl<'a> ApplyContext<'a> {
             self.delete(&Key::Ledger(task, old));
         }
         status.ledger_lines += 1;
+    }
+
+    /// Counts skipped occurrences for the cluster, the current minute and the task.
+    pub(crate) fn count_skipped(&mut self, status: &mut TaskStatus, count: u64) {
+        self.meta.skipped = self.meta.skipped.saturating_add(count);
+        self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(count);
+        status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, count);
     }
 }
 

@@ -384,9 +384,7 @@ impl ApplyContext<'_> {
         }
         status.last_scheduled = status.last_scheduled.max(Some(range.last));
         status.occurrences = status.occurrences.saturating_add(range.count);
-        self.meta.skipped = self.meta.skipped.saturating_add(range.count);
-        self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(range.count);
-        status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, range.count);
+        self.count_skipped(status, range.count);
         self.append_ledger_line(task, status, LedgerLineContent::Closed(merged));
         self.record_outcome_without_run(
             task,

@@ -38,22 +38,14 @@ pub(crate) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) ->
         ctx.stop_waiting(id, &mut status)?;
     }
     // Cancel the runs that have not started. Runs that have started may finish, unless `kill` is set.
-    for number in status.deferred.clone() {
-        let run = ctx.run(RunId::new(id, number))?;
-        ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
-    }
-    for number in status.live.clone() {
+    // With `kill`, also stop the LOST runs, because they may still be running. If the worker reconnects, it is told to kill them.
+    for &number in old.deferred.iter().chain(&old.live).chain(old.lost.iter().filter(|_| kill)) {
         let run = ctx.run(RunId::new(id, number))?;
         if run.state == RunState::Expanded && !kill {
             ctx.cancel_waiting_children(&mut status, &run, StopReason::Dequeued)?;
         } else if kill || run.state.current_attempt_and_session().is_none() {
             ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
         }
-    }
-    // With `kill`, also stop the LOST runs, because they may still be running. If the worker reconnects, it is told to kill them.
-    for number in status.lost.clone().into_iter().filter(|_| kill) {
-        let run = ctx.run(RunId::new(id, number))?;
-        ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
     }
     if status.job.is_some() {
         ctx.discard_calls(id, &mut status, kill)?;
