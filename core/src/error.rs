@@ -34,16 +34,6 @@ pub enum Rejection {
         /// What is expected instead.
         expected: String,
     },
-    /// The task has changed since the caller read it.
-    #[error("task {task} is at generation {actual}, not {expected}; read it again and repeat")]
-    Conflict {
-        /// Task.
-        task: TaskId,
-        /// Generation that the caller named.
-        expected: u64,
-        /// Current generation.
-        actual: u64,
-    },
     /// The request has an invalid field.
     #[error("{field}: {problem}")]
     Invalid {
@@ -110,7 +100,7 @@ pub enum Rejection {
         /// Term of the log entry.
         committed: u64,
     },
-    /// A record other than a task has changed since the caller read it.
+    /// A record has changed since the caller read it.
     #[error("{what} is at generation {actual}, not {expected}; read it again and repeat")]
     Changed {
         /// Description of the affected record, for example `calendar "holidays"`.

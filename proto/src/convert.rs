@@ -81,7 +81,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::NotFound { .. } | Rejection::UnknownName { .. } => FailureKind::NotFound,
         Rejection::NameTaken { .. } => FailureKind::NameTaken,
         Rejection::WrongState { .. } => FailureKind::WrongState,
-        Rejection::Conflict { .. } | Rejection::Changed { .. } => FailureKind::Conflict,
+        Rejection::Changed { .. } => FailureKind::Conflict,
         Rejection::Invalid { .. } | Rejection::UnknownUpstream { .. } => FailureKind::Invalid,
         Rejection::RequestExpired { .. } => FailureKind::RequestExpired,
         Rejection::Overloaded { .. } => FailureKind::Overloaded,

@@ -397,7 +397,7 @@ pub(crate) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
 pub(crate) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
     match status.generation {
         actual if actual == expected => Ok(()),
-        actual => Err(Rejection::Conflict { task: id, expected, actual }),
+        actual => Err(Rejection::Changed { what: format!("task {id}"), expected, actual }),
     }
 }
 

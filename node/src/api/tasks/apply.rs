@@ -64,7 +64,7 @@ pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
                 return Ok(reply);
             }
             // Another request changed the task concurrently, so compute the plan again.
-            Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
+            Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
             Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}
             Err(error) => return Err(error.into()),
         }

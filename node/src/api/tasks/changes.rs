@@ -280,7 +280,7 @@ pub(crate) async fn propose_with_retry<T>(
         let work = move || compute(&zones, seen, now);
         let command = api.compute(work).await??;
         match context.propose(api, command).await {
-            Err(ProposeError::Reject(Rejection::Conflict { .. })) if !pinned => {}
+            Err(ProposeError::Reject(Rejection::Changed { .. })) if !pinned => {}
             result => return on_wire(&result?),
         }
     }

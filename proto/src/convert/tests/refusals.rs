@@ -12,7 +12,7 @@ fn rejects() -> Vec<(Rejection, tonic::Code)> {
         (Rejection::not_found("task 42"), Code::NotFound),
         (Rejection::NameTaken { name: "n".into(), by: TaskId(7) }, Code::AlreadyExists),
         (Rejection::wrong_state("task 1", "FINISHED", "x"), Code::FailedPrecondition),
-        (Rejection::Conflict { task: TaskId(1), expected: 1, actual: 2 }, Code::Aborted),
+        (Rejection::Changed { what: "task 1".into(), expected: 1, actual: 2 }, Code::Aborted),
         (Rejection::invalid("name", "is empty"), Code::InvalidArgument),
         (Rejection::RequestExpired { expired_at: ACCEPTED_AT, now: ACCEPTED_AT }, Code::FailedPrecondition),
         (Rejection::overloaded("full", 250), Code::ResourceExhausted),
