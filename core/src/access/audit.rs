@@ -86,23 +86,6 @@ impl AuditLine {
     }
 }
 
-/// Checks that `lines` form an unbroken hash chain. `previous` is the hash of the line just before `lines`. Pass zeros at the start of the
-/// log. After that, pass the hash that the previous call returned. Returns the hash of the last line. To confirm that hash, compare it with
-/// the hash that the cluster stores in the next line or in [`AuditLogPosition`].
-///
-/// # Errors
-/// Returns the position of the first line that breaks the chain.
-pub fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32], usize> {
-    let mut hash = previous;
-    for (position, line) in lines.iter().enumerate() {
-        if line.previous != hash {
-            return Err(position);
-        }
-        hash = line.hash();
-    }
-    Ok(hash)
-}
-
 /// Returns the number of the first line written at or after `at`. If the clock was reset, timestamps are out of order, and the search may
 /// skip lines written around the reset.
 ///

@@ -28,7 +28,7 @@ mod token;
 mod trust;
 
 pub use allow_list::AllowList;
-pub use audit::{AuditLine, AuditOutcome, first_line_since, verify_hash_chain};
+pub use audit::{AuditLine, AuditOutcome, first_line_since};
 pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules, is_root};
 pub use provider::{Claims, Person, Provider, SignOnRule};
 pub use refusals::{Refusal, RefusalCounter};

@@ -2,7 +2,7 @@
 
 use super::commands::submit;
 use super::{CLUSTER_KEY, State};
-use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since, verify_hash_chain};
+use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since};
 use sched_core::call::Call;
 use sched_core::check::check_audit;
 use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
@@ -37,6 +37,18 @@ fn state_with_ten_audit_lines() -> State {
         assert!(outcomes.iter().all(|outcome| outcome.reply.is_ok()));
     }
     state
+}
+
+/// Returns the hash of the last line, or the position of the first line that does not follow its predecessor.
+fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32], usize> {
+    let mut hash = previous;
+    for (position, line) in lines.iter().enumerate() {
+        if line.previous != hash {
+            return Err(position);
+        }
+        hash = line.hash();
+    }
+    Ok(hash)
 }
 
 #[test]

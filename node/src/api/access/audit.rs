@@ -108,7 +108,6 @@ impl Query {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::access::verify_hash_chain;
     use sched_core::command::{Command, CommandWithOrigin};
     use sched_core::tables::MemTables;
 
@@ -152,7 +151,10 @@ mod tests {
                 break;
             }
             let page: Vec<AuditLine> = page.into_iter().map(|(_, _, line)| line).collect();
-            hash = verify_hash_chain(hash, &page).unwrap();
+            for line in &page {
+                assert_eq!(line.previous, hash);
+                hash = line.hash();
+            }
             lines.extend(page);
             call.from = next;
         }
