@@ -401,9 +401,11 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             let why = find_worker_absence(view, &run)?.map(|absence| absence.to_string());
             lines.push(format!("It waits for its worker until {until}{}.", in_parentheses(&why.unwrap_or_default())));
         }
-        RunState::Pending(Ready) => {
-            lines.push(format!("It waits for a worker{}{reason}.", explain_ready_run(view, &run)?))
-        }
+        RunState::Pending(Ready) => lines.push(format!(
+            "It waits for a worker{}: {}{reason}.",
+            describe_worker_requirements(&run),
+            explain_ready_run(view, &run)?
+        )),
         RunState::Pending(Blocked) => lines.push(explain_blocked_run(view, &run)?),
         _ if run.is_suspended() => lines.push("It is suspended, and holds no slot.".to_owned()),
         RunState::Pending(Delayed { until }) => {
@@ -580,13 +582,12 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
 
 fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
     let mut sessions = keys::Session::prefix().records::<Session>(view, WORKERS_MAX)?;
-    let wanted = describe_worker_requirements(run);
     if sessions.is_empty() {
-        return Ok(format!("{wanted}: no worker is connected"));
+        return Ok("no worker is connected".to_owned());
     }
     sessions.retain(|(_, session)| session.namespaces.allows(&run.namespace));
     if sessions.is_empty() {
-        return Ok(format!("{wanted}: no connected worker has access to its namespace"));
+        return Ok("no connected worker has access to its namespace".to_owned());
     }
     let demands = WorkerRequirements::from_run(run);
     let mut fit = sessions.iter().filter(|(_, session)| demands.allows_session(session)).peekable();
@@ -598,7 +599,7 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         } else {
             format!("; dedicated workers ({}) take only runs that require one of their labels", join_names(&dedicated))
         };
-        return Ok(format!("{wanted}: none of the connected workers ({}) matches{dedicated}", sessions.len()));
+        return Ok(format!("none of the connected workers ({}) matches{dedicated}", sessions.len()));
     }
     let (mut all, mut free, mut drained) = (0, 0, Vec::new());
     for (key, session) in fit {
@@ -621,13 +622,13 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         ""
     };
     Ok(match free {
-        0 if drained.len() == all => format!("{wanted}: all matching workers are drained ({})", join_names(&drained)),
+        0 if drained.len() == all => format!("all matching workers are drained ({})", join_names(&drained)),
         0 if !drained.is_empty() => {
-            format!("{wanted}: all {all} matching workers are full, closing, or drained ({})", join_names(&drained))
+            format!("all {all} matching workers are full, closing, or drained ({})", join_names(&drained))
         }
-        0 => format!("{wanted}: all matching workers ({all}) are full or closing"),
+        0 => format!("all matching workers ({all}) are full or closing"),
         free => {
-            format!("{wanted}: {free} of {all} matching workers have free slots, and one will get it {when}{spare}")
+            format!("{free} of {all} matching workers have free slots, and one will get it {when}{spare}")
         }
     })
 }

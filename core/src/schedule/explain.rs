@@ -123,21 +123,19 @@ fn describe_cron_days(rule: &DayRule) -> (String, String) {
             short_months_note(days.days, rule.months)
         ));
     }
-    for back in (0..31).filter(|n| days.back >> n & 1 == 1) {
-        by_day.push(match back {
-            0 => "the last day of the month".to_owned(),
-            1 => "the day before the last day of the month".to_owned(),
-            n => format!("{n} days before the last day of the month"),
-        });
-    }
+    let from_end = |back: u32| match back {
+        0 => "the last day of the month".to_owned(),
+        1 => "the day before the last day of the month".to_owned(),
+        n => format!("{n} days before the last day of the month"),
+    };
+    by_day.extend((0..31u32).filter(|n| days.back >> n & 1 == 1).map(from_end));
     for day in (1..32).filter(|n| days.nearest >> n & 1 == 1) {
         by_day.push(format!("the working day nearest to day {day} of the month"));
     }
-    for back in (0..31).filter(|n| days.nearest_back >> n & 1 == 1) {
+    for back in (0..31u32).filter(|n| days.nearest_back >> n & 1 == 1) {
         by_day.push(match back {
             0 => "the last working day of the month".to_owned(),
-            1 => "the working day nearest to the day before the last day of the month".to_owned(),
-            n => format!("the working day nearest to {n} days before the last day of the month"),
+            n => format!("the working day nearest to {}", from_end(n)),
         });
     }
     let mut by_weekday = Vec::new();
