@@ -163,6 +163,8 @@ impl WallClockRule {
             Period::Week { .. } => self.days.weekdays().count_ones().into(),
             Period::Day => 1,
         };
-        self.positions.excludes_all(days, self.times.len())
+        // Checking the longest period is enough. If a BYSETPOS position is out of range there, it is also out of range in every shorter
+        // period.
+        self.positions.next_kept_index(days * self.times.len(), 0).is_none()
     }
 }

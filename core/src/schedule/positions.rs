@@ -30,13 +30,6 @@ impl BySetPositions {
         };
         self.0.iter().filter_map(index).filter(|i| (from..len).contains(i)).min()
     }
-
-    /// Whether BYSETPOS filters out all candidate times, given that a period has at most `days` days and each day has `per_day` candidates.
-    pub(super) fn excludes_all(&self, days: u64, per_day: u64) -> bool {
-        // Checking the longest period is enough. If a BYSETPOS position is out of range there, it is also out of range in every shorter
-        // period.
-        self.next_kept_index(days * per_day, 0).is_none()
-    }
 }
 
 #[cfg(test)]
