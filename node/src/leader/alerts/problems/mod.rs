@@ -23,7 +23,7 @@ use sched_core::run::WaitReason::Ready;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{Key, Pair, Table, View, decode_record, keys};
-use sched_core::task::{HOST_LABEL, OccurrenceOutcome, RecentActivity};
+use sched_core::task::{HOST_LABEL, OccurrenceOutcome, RecentActivity, TaskStatus};
 use sched_core::{StorageFault, Timestamp};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +44,10 @@ const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const DISAGREEMENT_MS_MAX: i64 = 10 * 60_000;
 /// A run counts as slow if it takes twice its usual time, and also exceeds its usual time by at least this margin.
 const SLOW_MARGIN_MS: u64 = 30_000;
+/// An attempt whose duration varies is not slow before this time. Many jobs mostly exit at once, and sometimes work for minutes.
+const HANG_MS_MIN: u64 = 3_600_000;
+/// Replaces `HANG_MS_MIN` until a task has finished once or is due again, because its first run may be a backup that takes all night.
+const FIRST_HANG_MS_MIN: u64 = 24 * HANG_MS_MIN;
 /// Number of records read from each large table in one round of checks.
 const PAGE_ITEMS: usize = 500;
 /// Limits how many runs without a suitable worker are read in one round of checks. The limit applies separately to each set of worker
@@ -297,21 +301,27 @@ fn inspect_run(
             };
             (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice)
         }
-        // A call has no usual duration, because its work depends on its arguments. Neither has one attempt of a run with steps.
-        _ if run.call.is_some() || run.steps.is_some() => return Ok(()),
-        // Skip prefetched attempts, because their start time is unknown. A prefetched attempt is sent to a worker before the worker has a
-        // free slot.
-        (RunState::Running { .. }, Some(attempt)) if !attempt.is_prefetched && status.shared_queue().is_none() => {
+        (RunState::Running { .. }, Some(attempt)) if status.shared_queue().is_none() => {
             let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);
-            let Some(measure) = describe_slowness(ran_ms, &status.recent) else {
-                return Ok(());
-            };
-            // Neither cron nor systemd minds how long a job takes, and some of their jobs keep a daemon alive.
-            if state::task(view, run.id.task)?.is_some_and(|task| sched_import::is_from_machine(&task.spec)) {
+            let slowness = describe_slowness(ran_ms, &status.recent);
+            if slowness.is_none() && ran_ms <= HANG_MS_MIN {
                 return Ok(());
             }
+            // The work of a call depends on its arguments, and that of an attempt with steps on the steps that are left. A prefetched attempt
+            // may have waited for a slot. Jobs from cron and systemd were written for schedulers that do not mind how long they take.
+            let varies = run.call.is_some()
+                || run.steps.is_some()
+                || attempt.is_prefetched
+                || state::task(view, run.id.task)?.is_some_and(|task| sched_import::is_from_machine(&task.spec));
+            let (measure, advice) = if varies {
+                let advice = "cancel the run; or if it may take this long, give its task a time limit that allows it";
+                ((ran_ms > hang_threshold_ms(run, &status)).then(|| "It may hang".to_owned()), advice)
+            } else {
+                (slowness, "")
+            };
+            let Some(measure) = measure else { return Ok(()) };
             let text = format!("has been running on {} since {}. {measure}.", attempt.worker, attempt.assigned_at);
-            (ProblemKind::Slow, Duration::ZERO, text, "")
+            (ProblemKind::Slow, Duration::ZERO, text, advice)
         }
         _ => return Ok(()),
     };
@@ -348,6 +358,20 @@ fn describe_slowness(ran_ms: u64, recent: &RecentActivity) -> Option<String> {
     };
     let is_slow = ran_ms > usual_ms.saturating_add(usual_ms.max(SLOW_MARGIN_MS));
     is_slow.then(|| format!("It usually takes {}", format_approx_duration(usual_ms)))
+}
+
+/// Returns the time after which the current attempt of a run counts as slow, if the run's duration varies. A time limit says how long the
+/// attempt may take. The task's limit counts even if it is newer than the attempt, so that it closes the problem of a daemon.
+fn hang_threshold_ms(run: &Run, status: &TaskStatus) -> u64 {
+    let expected_ms = match status.recent.usual_ms {
+        Some(usual_ms) => HANG_MS_MIN.max(usual_ms.saturating_mul(2)),
+        None if run.call.is_some() || run.steps.is_some() || status.last_scheduled > Some(run.scheduled_at) => {
+            HANG_MS_MIN
+        }
+        None => FIRST_HANG_MS_MIN,
+    };
+    let limit_ms = run.attempts.last().and_then(|attempt| attempt.time_limit_ms).max(status.policy.time_limit_ms);
+    expected_ms.max(limit_ms.unwrap_or(0).saturating_add(SLOW_MARGIN_MS))
 }
 
 #[cfg(test)]
@@ -422,6 +446,36 @@ mod tests {
                 let mut found = Findings::new();
                 find_disagreements(&state.tables, Timestamp::from_millis(now_ms), &mut found).unwrap();
                 assert_eq!(found.len(), expected, "{version} at {now_ms}");
+            }
+        }
+    }
+
+    #[test]
+    fn run_of_varying_duration_is_slow_only_after_a_long_time() {
+        use crate::testing::{TestState, calls_command, session_open_command, submit_command};
+        use sched_core::command::AssignItem;
+        use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
+        use sched_core::schedule::Schedule;
+        use sched_core::task::{DeliveryGuarantee, EncodedAction, NextRun, Policy, TaskSpec};
+        let (mut state, mut spec) = (TestState::default(), TaskSpec::new(Schedule::Now, EncodedAction::default()));
+        spec.name = Some("backup".to_owned());
+        spec.labels.insert(sched_import::IMPORT_LABEL.to_owned(), "crontab".to_owned());
+        let policy = Policy { delivery: Some(DeliveryGuarantee::AtLeastOnce), ..Policy::default() };
+        state.apply(0, submit_command(spec, policy, NextRun::Never));
+        state.apply(0, session_open_command());
+        let session = SessionId(AttemptToken { index: 2, position: 0 });
+        state.apply(0, Command::Assign { items: vec![AssignItem::new(RunId::new(TaskId(1), 1), session)] });
+        state.apply(0, calls_command("shop.send", &[], 1, 2));
+        state.apply(0, calls_command("shop.export", &[("time_limit", "5h")], 1, 2));
+        let read = |task| state::read_run(&state.tables, RunId::new(TaskId(task), 1)).unwrap().unwrap();
+        for (task, is_prefetched, hours) in [(1, false, 24), (2, false, 1), (2, true, 1), (3, false, 5)] {
+            let mut run = Run { state: read(1).state, attempts: read(1).attempts, ..read(task) };
+            run.attempts[0].is_prefetched = is_prefetched;
+            for (minutes, expected) in [(hours * 60 - 1, 0), (hours * 60 + 1, 1)] {
+                let mut found = Findings::new();
+                inspect_run(&state.tables, &run, Timestamp::from_millis(minutes * 60_000), |_| true, &mut found)
+                    .unwrap();
+                assert_eq!(found.len(), expected, "task {task} after {minutes} minutes");
             }
         }
     }
