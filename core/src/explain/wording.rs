@@ -307,7 +307,7 @@ impl Display for Incident {
             CallsSettled(reason) => write!(f, "has no more failed calls with the cause {}.", cause_title(reason)),
             Orphaned(reason) => write!(f, "runs no more: {reason}."),
             Recovered(run) => write!(f, "has recovered: it {run}"),
-            RunsAgain => write!(f, "runs again."),
+            RunsAgain => write!(f, "is scheduled again."),
             Served => write!(f, "no longer waits for a worker."),
             NoLongerSlow => write!(f, "no longer has a run that takes too long."),
             Delivered => write!(f, "accepts notifications again."),
