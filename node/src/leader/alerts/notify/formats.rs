@@ -6,6 +6,7 @@ use sched_core::alerts::channel::Format;
 use sched_core::alerts::notice::Event;
 use sched_core::text::shortened_to;
 use serde_json::{Value, json};
+use std::convert::identity;
 
 /// How long Alertmanager keeps an alert active unless we send it again. The lifetime is short, because we cannot reduce it afterwards:
 /// Alertmanager accepts an earlier end time only if that time has already passed.
@@ -68,12 +69,9 @@ fn with_link(text: String, url: &str) -> String {
     if url.is_empty() { text } else { format!("{text}\n<{url}>") }
 }
 
-/// Formats the message text for Slack and Slack-compatible chat services.
-fn slack_text(message: &Message, chars_max: usize) -> String {
-    let write = |text: &Text| {
-        let escaped = markdown(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-        with_link(escaped, &text.url)
-    };
+/// Formats the message as Markdown for a chat service.
+fn chat_text(message: &Message, chars_max: usize, escape: fn(String) -> String) -> String {
+    let write = |text: &Text| with_link(escape(markdown(text)), &text.url);
     message.fit(write, |text| text.encode_utf16().count() <= chars_max)
 }
 
@@ -83,7 +81,7 @@ fn webhook(message: &Message) -> Value {
         items => json!({"event": "problems", "problems": items.iter().map(webhook_fields).collect::<Value>()}),
     };
     // Add a `text` field in case the webhook belongs to a chat service. Use Discord's length limit, because it is the lowest.
-    body["text"] = slack_text(message, DISCORD_CONTENT_CHARS_MAX).into();
+    body["text"] = chat_text(message, DISCORD_CONTENT_CHARS_MAX, identity).into();
     body
 }
 
@@ -121,15 +119,14 @@ fn webhook_fields(item: &Item) -> Value {
 /// Builds the body for Slack and Mattermost. The message appears twice, because Slack displays `blocks` and Mattermost displays `text`.
 /// `verbatim` stops Slack from turning host names into links.
 fn slack(message: &Message) -> Value {
-    let text = slack_text(message, SLACK_SECTION_CHARS_MAX);
+    let escape = |text: String| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let text = chat_text(message, SLACK_SECTION_CHARS_MAX, escape);
     let section = json!({"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": true}});
     json!({"text": text, "blocks": [section], "unfurl_links": false})
 }
 
 fn discord(message: &Message) -> Value {
-    let write = |text: &Text| with_link(markdown(text), &text.url);
-    let content = message.fit(write, |text| text.encode_utf16().count() <= DISCORD_CONTENT_CHARS_MAX);
-    json!({"content": content, "allowed_mentions": {"parse": []}})
+    json!({"content": chat_text(message, DISCORD_CONTENT_CHARS_MAX, identity), "allowed_mentions": {"parse": []}})
 }
 
 /// Returns a card for Teams. It uses `TextRun`, because a `TextBlock` would interpret the output of a run as Markdown.
@@ -197,8 +194,6 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
         return None;
     };
     let ends_at = message.now.plus_millis(if item.is_closed() { -ALERT_END_MARGIN_MS } else { ALERT_LIFETIME_MS });
-    // Insert a space into `<!` to disable Slack mentions, because Alertmanager's templates forward this text to Slack unescaped.
-    let annotation = |text: &str| defuse(text).replace("<!", "< !");
     Some(json!({
         "labels": {
             "alertname": "SchedProblem",
@@ -209,7 +204,7 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
             "name": item.notice.report.subject(),
             "severity": item.severity(),
         },
-        "annotations": {"summary": annotation(&item.sentence), "description": annotation(&item.notice.report.last_lines())},
+        "annotations": {"summary": defuse(&item.sentence), "description": defuse(&item.notice.report.last_lines())},
         "startsAt": since.to_string(),
         "endsAt": ends_at.max(*since).to_string(),
         "generatorURL": item.url,
@@ -344,5 +339,11 @@ mod tests {
         (last.notice.namespace, last.sentence) = ("bank".to_owned(), "backup failed".to_owned());
         let details = message.fit(|text| text.details.clone(), |_| true);
         assert!(details.starts_with("backup failed"), "{details}");
+    }
+
+    #[test]
+    fn text_of_a_webhook_is_not_escaped() {
+        let text = webhook(&message(1, Stage::Opened, "failed", "a && b < c <!here>"))["text"].to_string();
+        assert!(text.contains("a && b < c") && !text.contains("<!"), "{text}");
     }
 }

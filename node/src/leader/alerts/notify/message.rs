@@ -198,7 +198,14 @@ impl Message {
 
 /// Alters untrusted text so that it cannot mention users, form links, close a code block, or call Adaptive Card functions.
 pub(super) fn defuse(text: &str) -> String {
-    const REPLACEMENTS: [(&str, &str); 6] =
-        [("@", "@\u{200b}"), ("://", "[:]//"), ("www.", "www[.]"), ("](", "] ("), ("`", "'"), ("{{", "{ { ")];
+    const REPLACEMENTS: [(&str, &str); 7] = [
+        ("@", "@\u{200b}"),
+        ("<!", "< !"),
+        ("://", "[:]//"),
+        ("www.", "www[.]"),
+        ("](", "] ("),
+        ("`", "'"),
+        ("{{", "{ { "),
+    ];
     REPLACEMENTS.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
 }
