@@ -6,7 +6,7 @@
 use crate::context::{GroupContext, Lock};
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
-use crate::interface::{LogStore, RaftGroupStorage, StateStore, Storage};
+use crate::interface::{LogStore, RaftGroupStorage, Storage};
 use crate::log::RocksLog;
 use crate::options::StorageOptions;
 use crate::record::Identity;
@@ -236,17 +236,9 @@ impl Storage for DataDir {
 
 impl GroupContext {
     fn open(self) -> Result<RaftGroupStorage> {
-        let had_log = RocksLog::exists(&self);
-        let log = RocksLog::open(&self)?;
+        let log = RocksLog::open(&self, RocksState::exists(&self))?;
         let snapshots = StoredSnapshots::load(&self)?;
         let state = RocksState::open(&self, log.last_purged_position(), &snapshots)?;
-        if !had_log && state.applied_state()?.last.is_some() {
-            // The node's stored Raft vote was lost together with the log. Fail, because without that record the node could vote twice in
-            // one term.
-            RocksLog::forget(&self)?;
-            let problem = "the log and its vote are missing although the tables hold entries";
-            return Err(StorageError::damaged(&self.dir, problem, REMEDY_REJOIN));
-        }
         Ok(RaftGroupStorage {
             log: Arc::new(log),
             snapshots: Arc::new(snapshots.with_state_tables(state.clone())),

@@ -70,23 +70,18 @@ struct LogState {
 }
 
 impl RocksLog {
-    /// Returns whether the group has, or once had, a log. It checks for the sync marker file, which is created when the log is first
-    /// opened.
-    pub(crate) fn exists(ctx: &GroupContext) -> bool {
-        ctx.dir.join(SYNC_MARKER_FILE).exists()
-    }
-
-    /// Makes a log that was just created count as missing again at the next start.
-    pub(crate) fn forget(ctx: &GroupContext) -> Result<()> {
-        files::remove_file(&ctx.dir.join(SYNC_MARKER_FILE))
-    }
-
-    pub(crate) fn open(ctx: &GroupContext) -> Result<Self> {
+    /// Opens the log, or creates it unless the group `has_tables`. Tables are created after the log, so they prove that there was a log.
+    pub(crate) fn open(ctx: &GroupContext, has_tables: bool) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
         let sync_marker_path = ctx.dir.join(SYNC_MARKER_FILE);
         let sync_marker = SyncMarker::open(&sync_marker_path)?;
         // Create a database only for a new log, so that a damaged log is never mistaken for an empty log.
         let create = sync_marker.is_none();
+        if create && has_tables {
+            // Without its stored vote, the node could vote twice in one term.
+            let problem = "the file is missing although there are tables, so the log and its vote may be lost";
+            return Err(StorageError::damaged(&sync_marker_path, problem, REMEDY_REJOIN));
+        }
         if create {
             files::make_dir(&folder)?;
         }

@@ -85,6 +85,10 @@ impl Drop for Inner {
 }
 
 impl RocksState {
+    pub(crate) fn exists(ctx: &GroupContext) -> bool {
+        ctx.dir.join(FOLDER).exists()
+    }
+
     /// Opens or creates the tables.
     pub(crate) fn open(ctx: &GroupContext, purged: Option<LogPosition>, snapshots: &StoredSnapshots) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);

@@ -198,5 +198,6 @@ fn a_lost_log_and_marker_are_reported_at_every_start() {
     fs::remove_file(tmp.path().join("groups/0/SYNCED")).unwrap();
     for start in 0..2 {
         assert!(open(tmp.path()).is_err_and(|e| e.to_string().contains("vote")), "start {start}");
+        assert!(!tmp.path().join("groups/0/log").exists(), "start {start}");
     }
 }
