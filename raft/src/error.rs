@@ -102,12 +102,10 @@ pub enum RaftError {
 
 /// The failure that stopped the replica. The process must exit, as it can no longer serve.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("group {group} of node {node} in {folder}: {problem}; {advice}")]
+#[error("node {node} in {folder}: {problem}; {advice}")]
 pub struct FatalError {
     /// Node id.
     pub node: u64,
-    /// Raft group.
-    pub group: u32,
     /// Data folder.
     pub folder: String,
     /// Problem.

@@ -11,14 +11,13 @@ use std::sync::{Arc, OnceLock};
 #[derive(Clone)]
 pub(crate) struct FirstFailureCell {
     node: u64,
-    group: u32,
     folder: Arc<str>,
     first: Arc<OnceLock<String>>,
 }
 
 impl FirstFailureCell {
-    pub(crate) fn new(node: u64, group: u32, folder: String) -> Self {
-        Self { node, group, folder: folder.into(), first: Arc::new(OnceLock::new()) }
+    pub(crate) fn new(node: u64, folder: String) -> Self {
+        Self { node, folder: folder.into(), first: Arc::new(OnceLock::new()) }
     }
 
     /// Stores `error` unless an earlier failure is already stored. Returns `error` as the [`io::Error`] that openraft expects.
@@ -37,6 +36,6 @@ impl FirstFailureCell {
                 "restart the node; if it stops again, keep the data folder and report a bug".to_owned(),
             ),
         };
-        FatalError { node: self.node, group: self.group, folder: self.folder.to_string(), problem, advice }
+        FatalError { node: self.node, folder: self.folder.to_string(), problem, advice }
     }
 }

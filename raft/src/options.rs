@@ -215,7 +215,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), RaftError> {
 }
 
 fn log_and_exit(fatal: &FatalError) {
-    tracing::error!(node = fatal.node, group = fatal.group, "{fatal}");
+    tracing::error!(node = fatal.node, "{fatal}");
     // Logs may go to a file or a collector, so write to the terminal too.
     #[allow(clippy::print_stderr, reason = "the process is about to exit")]
     {

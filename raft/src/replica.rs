@@ -45,8 +45,6 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-/// The only Raft group, for now.
-const GROUP: u32 = 0;
 /// How long to wait at shutdown for the replica's background tasks to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the log's tail that is kept when disk space is short. It covers the entries that are on their way to a follower. It is also the
@@ -73,7 +71,7 @@ impl Replica {
         let data: Arc<dyn Storage> = Arc::new(data);
         let opened = data.clone();
         let group = offload(move || {
-            let group = opened.open_raft_group(GROUP)?;
+            let group = opened.open_raft_group()?;
             snapshot_if_tables_ahead(&group)?;
             Ok::<_, StorageError>(group)
         })
@@ -441,7 +439,7 @@ async fn build_core(
 ) -> Result<(Arc<RaftGroup>, ReadReceivers), RaftError> {
     let identity = data.identity();
     let node = identity.node.0;
-    let faults = FirstFailureCell::new(node, GROUP, data.path().display().to_string());
+    let faults = FirstFailureCell::new(node, data.path().display().to_string());
     let board = ApplyPublisher::new();
     let start_error = |e: &dyn std::fmt::Display| {
         let fatal = faults.to_fatal_error(e);
@@ -453,7 +451,7 @@ async fn build_core(
     let machine =
         StateMachine::open(views.clone(), group.snapshots.clone(), options.apply, board.clone(), faults.clone());
     let machine = machine.map_err(|e| start_error(&e))?;
-    let peers = Peers::new(node, GROUP, identity.cluster, options.network.clone());
+    let peers = Peers::new(node, identity.cluster, options.network.clone());
     let stop = CancellationToken::new();
     let factory = ClientFactory {
         timers: timers.clone(),

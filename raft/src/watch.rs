@@ -129,7 +129,7 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
         return;
     }
     let fatal = core.faults.to_fatal_error(&reported);
-    tracing::error!(node = fatal.node, group = fatal.group, folder = %fatal.folder, problem = %fatal.problem, "the replica failed");
+    tracing::error!(node = fatal.node, folder = %fatal.folder, problem = %fatal.problem, "the replica failed");
     core.queue.close();
     (core.options.on_fatal)(&fatal);
 }

@@ -18,7 +18,6 @@ use sched_core::ids::NodeId;
 use sched_core::tables::codec::{self, DecodeError, Kind};
 use sched_core::text::hex;
 use sched_ownership::AccessError;
-use std::collections::BTreeSet;
 use std::fs::{OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -52,7 +51,6 @@ pub struct DataDir {
 struct Inner {
     path: PathBuf,
     identity: Mutex<Identity>,
-    opened: Mutex<BTreeSet<u32>>,
     shared: DbFactory,
     lock: Arc<Lock>,
 }
@@ -147,13 +145,8 @@ impl DataDir {
         for dir in [TMP, WORKER_FOLDER, RAFT_GROUPS_FOLDER] {
             files::make_dir(&path.join(dir))?;
         }
-        let inner = Inner {
-            path: path.to_owned(),
-            identity: Mutex::new(identity),
-            opened: Mutex::new(BTreeSet::new()),
-            shared: DbFactory::new(options),
-            lock,
-        };
+        let inner =
+            Inner { path: path.to_owned(), identity: Mutex::new(identity), shared: DbFactory::new(options), lock };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -214,11 +207,8 @@ impl Storage for DataDir {
         formation.map(Some).map_err(|e| StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN))
     }
 
-    fn open_raft_group(&self, group: u32) -> Result<RaftGroupStorage> {
-        let dir = self.inner.path.join(RAFT_GROUPS_FOLDER).join(group.to_string());
-        if !self.inner.opened.lock().insert(group) {
-            return Err(StorageError::precondition_violated(&dir, "the group is already open in this process"));
-        }
+    fn open_raft_group(&self) -> Result<RaftGroupStorage> {
+        let dir = self.inner.path.join(RAFT_GROUPS_FOLDER).join("0");
         files::make_dir(&dir)?;
         let ctx = GroupContext {
             dir,
@@ -226,19 +216,9 @@ impl Storage for DataDir {
             shared: self.inner.shared.clone(),
             _lock: Arc::clone(&self.inner.lock),
         };
-        let opened = ctx.open();
-        if opened.is_err() {
-            self.inner.opened.lock().remove(&group);
-        }
-        opened
-    }
-}
-
-impl GroupContext {
-    fn open(self) -> Result<RaftGroupStorage> {
-        let log = RocksLog::open(&self, RocksState::exists(&self))?;
-        let snapshots = StoredSnapshots::load(&self)?;
-        let state = RocksState::open(&self, log.last_purged_position(), &snapshots)?;
+        let log = RocksLog::open(&ctx, RocksState::exists(&ctx))?;
+        let snapshots = StoredSnapshots::load(&ctx)?;
+        let state = RocksState::open(&ctx, log.last_purged_position(), &snapshots)?;
         Ok(RaftGroupStorage {
             log: Arc::new(log),
             snapshots: Arc::new(snapshots.with_state_tables(state.clone())),

@@ -38,14 +38,14 @@ pub trait Storage: Send + Sync {
     /// Fails if the file could not be read or is damaged.
     fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>>;
 
-    /// Opens a group's log, tables and snapshots. Each group can be opened once per process.
+    /// Opens the log, tables and snapshots, which must not be open already.
     ///
     /// Missing tables are rebuilt by replaying the log, starting from the newest snapshot if the log has been purged.
     ///
     /// # Errors
     /// Fails if a file is damaged; the error names the file and a remedy. Also fails if the tables end before the log's first entry and no
     /// snapshot closes the gap.
-    fn open_raft_group(&self, group: u32) -> Result<RaftGroupStorage>;
+    fn open_raft_group(&self) -> Result<RaftGroupStorage>;
 }
 
 /// One Raft group's log, tables and snapshots. Handles are cheap to clone.

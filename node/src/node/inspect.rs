@@ -28,7 +28,7 @@ pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
     let _ = writeln!(text, "node         {}", identity.node);
     let cluster = identity.cluster.map(|id| hex(&id));
     let _ = writeln!(text, "cluster      {}", cluster.as_deref().unwrap_or("none yet"));
-    let group = data.open_raft_group(0)?;
+    let group = data.open_raft_group()?;
     let view = group.state.view();
     let findings =
         [check(&view), check_audit(&view)].map(|found| found.unwrap_or_else(|fault| vec![fault.to_string()])).concat();

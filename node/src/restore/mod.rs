@@ -139,7 +139,7 @@ async fn populate_data_dir(
     keys: &[(u32, String)],
     revoke_tokens: bool,
 ) -> Result<RestoreSummary, RestoreError> {
-    let group = data.open_raft_group(0)?;
+    let group = data.open_raft_group()?;
     backup.install(&group)?;
     let message =
         format!("restored from a backup of {}; stop the old cluster, then run `schedcli start`", backup.head.at);

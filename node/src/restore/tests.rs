@@ -44,7 +44,7 @@ fn start_first_run(tables: &mut OfflineTables<'_>, task: TaskId, session: Sessio
 /// Makes a backup of a cluster in which an at-most-once and an at-least-once run are under way. Returns the ids of their tasks.
 fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
     let data = DataDir::open(&folder.join("old")).unwrap();
-    let group = data.open_raft_group(0).unwrap();
+    let group = data.open_raft_group().unwrap();
     let mut tables =
         OfflineTables { group: &group, membership: Vec::new(), last: LogPosition { term: 1, node: 0, index: 0 } };
     let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&mut tables, delivery));
@@ -90,7 +90,7 @@ async fn restored_cluster_is_shut_down_with_interrupted_runs_lost_or_requeued() 
 
     let data = DataDir::open(&new).unwrap();
     assert!(data.identity().cluster.is_some() && data.identity().node == restored.node);
-    let view = data.open_raft_group(0).unwrap().state.view();
+    let view = data.open_raft_group().unwrap().state.view();
     assert_eq!(check(&view).unwrap(), Vec::<String>::new());
     let meta = state::read_counters_and_flags(&view).unwrap();
     assert!(meta.shutdown.is_some() && meta.running == 0);
@@ -115,7 +115,7 @@ async fn restore_never_reuses_earlier_attempt_tokens() {
         let new = folder.path().join(name);
         restore(&file, &new, None, false).await.unwrap();
         let data = DataDir::open(&new).unwrap();
-        let begin = data.open_raft_group(0).unwrap().state.applied_state().unwrap().last.unwrap();
+        let begin = data.open_raft_group().unwrap().state.applied_state().unwrap().last.unwrap();
         assert!(begin.index > before, "{begin:?} after {before}");
         before = begin.index;
     }

@@ -31,7 +31,6 @@ pub(crate) struct PeerConnections {
 /// This node's identity, and the connections to its peers.
 pub(crate) struct Peers {
     me: u64,
-    group: u32,
     cluster: OnceLock<[u8; 16]>,
     network: Arc<dyn Network>,
     peers: Mutex<BTreeMap<u64, PeerConnections>>,
@@ -44,10 +43,9 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(me: u64, group: u32, cluster: Option<[u8; 16]>, network: Arc<dyn Network>) -> Arc<Self> {
+    pub(crate) fn new(me: u64, cluster: Option<[u8; 16]>, network: Arc<dyn Network>) -> Arc<Self> {
         Arc::new(Self {
             me,
-            group,
             cluster: cluster.map(OnceLock::from).unwrap_or_default(),
             network,
             peers: Mutex::new(BTreeMap::new()),
@@ -59,10 +57,6 @@ impl Peers {
 
     pub(crate) fn local_node_id(&self) -> u64 {
         self.me
-    }
-
-    pub(crate) fn group(&self) -> u32 {
-        self.group
     }
 
     /// Returns the cluster id, once this node belongs to a cluster.
@@ -78,7 +72,7 @@ impl Peers {
     /// Returns the routing header for a message to node `to`. Returns `None` if this node does not belong to a cluster yet.
     pub(crate) fn route(&self, to: u64) -> Option<Route> {
         let cluster = self.cluster()?;
-        Some(Route { cluster: cluster.to_vec().into(), from: self.me, to, group: self.group })
+        Some(Route { cluster: cluster.to_vec().into(), from: self.me, to })
     }
 
     /// Returns the connections to a member. Opens new connections if the member's address or key has changed.

@@ -107,9 +107,6 @@ fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Rou
     if route.to != core.node {
         return no(format!("this is node {}, not {}; {WRONG_NODE_ADVICE}", core.node, route.to));
     }
-    if route.group != core.peers.group() {
-        return no(format!("there is no group {} here", route.group));
-    }
     if route.from == core.node {
         return no(format!("node {} sent a message to itself", core.node));
     }

@@ -46,7 +46,7 @@ async fn misrouted_messages_are_refused() {
     let replica = cluster.replica(0).clone();
     let node = replica.node().0;
     let name = replica.core().peers.cluster().unwrap().to_vec();
-    let good = peer::Route { cluster: name.into(), from: 5, to: node, group: 0 };
+    let good = peer::Route { cluster: name.into(), from: 5, to: node };
     let sender = identity(&CLUSTER_KEY, &NodeKey::generate().unwrap(), 5);
     let mut client = client_with_identity(sender, cluster.nodes[0].address);
     let ballot = |term, node, committed| Some(peer::Ballot { term, node, committed });
@@ -59,7 +59,6 @@ async fn misrouted_messages_are_refused() {
         None,
         altered(|route| route.cluster = vec![1; 16].into()),
         altered(|route| route.to += 1),
-        altered(|route| route.group = 1),
         altered(|route| route.from = route.to),
     ] {
         let assert_refused = |status: Status| assert_eq!(status.code(), Code::FailedPrecondition, "{bad:?}");
@@ -84,7 +83,7 @@ async fn misrouted_messages_are_refused() {
     assert_eq!(client.append(futures::stream::iter([append])).await.unwrap_err().code(), Code::InvalidArgument);
     let vote = peer::VoteRequest { route: Some(good), ballot: ballot(9, 6, false), last: None, transfer: false };
     assert_eq!(client.vote(vote).await.unwrap_err().code(), Code::InvalidArgument, "a candidate asks for itself");
-    assert!(replica.metrics().peer_refused >= 5 * 6);
+    assert!(replica.metrics().peer_refused >= 4 * 6);
     submit_one(&replica).await.unwrap();
     drop((client, replica));
     cluster.stop_all().await;

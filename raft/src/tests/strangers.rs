@@ -25,7 +25,7 @@ fn client_with_certificate(certificate: Option<&NodeCertificate>, address: Socke
 }
 
 fn route_to(target: &Replica, from: u64) -> Option<Route> {
-    Some(Route { cluster: target.core().peers.cluster().unwrap().to_vec().into(), from, to: target.node().0, group: 0 })
+    Some(Route { cluster: target.core().peers.cluster().unwrap().to_vec().into(), from, to: target.node().0 })
 }
 
 fn forged_ballot(node: u64, committed: bool) -> Option<Ballot> {

@@ -23,7 +23,7 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, Guard> for Builder {
     async fn build(&self) -> Result<(Guard, Log, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (data, group) = open_group(dir.path());
-        let faults = FirstFailureCell::new(1, 0, dir.path().display().to_string());
+        let faults = FirstFailureCell::new(1, dir.path().display().to_string());
         let log = Log::new(group.log, faults.clone(), ElectionTimers::new(75, 250..500));
         let views = TablesWithSharedView::new(group.state);
         let machine = StateMachine::open(views, group.snapshots, apply_entry, ApplyPublisher::new(), faults).unwrap();

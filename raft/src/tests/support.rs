@@ -44,7 +44,7 @@ impl Replica {
 
 pub(super) fn open_group(path: &Path) -> (DataDir, RaftGroupStorage) {
     let data = DataDir::open(path).unwrap();
-    let group = data.open_raft_group(0).unwrap();
+    let group = data.open_raft_group().unwrap();
     (data, group)
 }
 

@@ -30,7 +30,7 @@ fn the_folder_stays_locked_while_anything_is_open() {
     let tmp = temp_folder();
     let (dir, group) = open(tmp.path()).unwrap();
     assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })));
-    assert!(matches!(dir.open_raft_group(0), Err(StorageError::Misuse { .. })), "a group can be opened only once");
+    assert!(matches!(dir.open_raft_group(), Err(StorageError::InUse { .. })), "a group can be opened only once");
     drop(dir);
     assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })));
     let view = group.state.view();

@@ -21,7 +21,7 @@ fn child() {
     // A large write buffer, so that a log file reaches the limit before the buffer is flushed.
     let options = StorageOptions { log_buffer_bytes: 64 << 20, ..small_options() };
     let dir = DataDir::open_with(Path::new(&path), options).unwrap();
-    let log = dir.open_raft_group(0).unwrap().log;
+    let log = dir.open_raft_group().unwrap().log;
     for i in 0..1000 {
         let Err(first) = append(&log, large_entry(i)).recv().unwrap() else {
             println!("ack {i}");

@@ -186,7 +186,7 @@ fn readers_never_see_mixed_entries_during_truncation() {
     let tmp = temp_folder();
     let options = StorageOptions { log_cache_bytes: 0, ..small_options() };
     let dir = DataDir::open_with(tmp.path(), options).unwrap();
-    let log = dir.open_raft_group(0).unwrap().log;
+    let log = dir.open_raft_group().unwrap().log;
     let text = |round: u64, i: u64| (i, Bytes::from(format!("{round:06} {i}")));
     append_and_wait(&log, (0..100).map(|i| text(0, i)).collect());
     let (rounds, readers) = (150, 3);
@@ -262,7 +262,7 @@ fn folder_is_released_after_the_database_if_a_callback_drops_the_last_handle() {
 fn released_entries_leave_the_cache_and_stay_readable() {
     let tmp = temp_folder();
     let dir = sched_storage::DataDir::open(tmp.path()).unwrap();
-    let log = dir.open_raft_group(0).unwrap().log;
+    let log = dir.open_raft_group().unwrap().log;
     append_and_wait(&log, entries(0..10_000));
     assert!(log.is_cached(0));
     log.release_memory().unwrap();

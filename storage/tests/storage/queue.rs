@@ -127,7 +127,7 @@ fn reading_first_queue_entry_stays_fast_while_a_long_queue_drains() {
         ..small_options()
     };
     let dir = sched_storage::DataDir::open_with(tmp.path(), options).unwrap();
-    let state = dir.open_raft_group(0).unwrap().state;
+    let state = dir.open_raft_group().unwrap().state;
     let write = |changes: Changes| state.write(changes, &AppliedState::default()).unwrap();
     let keys = |round: u64| round * ROUND..(round + 1) * ROUND;
     for round in 0..=ROUNDS {
@@ -152,7 +152,7 @@ fn reading_first_queue_entry_stays_fast_after_many_removals() {
     for urgent in [false, true] {
         let tmp = temp_folder();
         let dir = sched_storage::DataDir::open(tmp.path()).unwrap();
-        let group = dir.open_raft_group(0).unwrap();
+        let group = dir.open_raft_group().unwrap();
         churn(&group.state, 20, urgent);
         let early = churn(&group.state, 200, urgent);
         let late = churn(&group.state, 2000, urgent) / 10;

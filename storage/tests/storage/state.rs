@@ -112,7 +112,7 @@ fn leftover_table_folders_are_removed() {
     std::fs::create_dir(state.join("99")).unwrap();
     std::fs::write(state.join("99/half"), b"x").unwrap();
     let dir = DataDir::open_with(tmp.path(), small_options()).unwrap();
-    let _group = dir.open_raft_group(0).unwrap();
+    let _group = dir.open_raft_group().unwrap();
     assert!(!state.join("99").exists());
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn temp_folder() -> tempfile::TempDir {
 
 pub(crate) fn open(path: &Path) -> Result<(DataDir, RaftGroupStorage), StorageError> {
     let dir = DataDir::open_with(path, small_options())?;
-    let group = dir.open_raft_group(0)?;
+    let group = dir.open_raft_group()?;
     Ok((dir, group))
 }
 

@@ -78,7 +78,7 @@ impl Storage for DataDir {
         Ok(self.disk.durable_data().formation.clone())
     }
 
-    fn open_raft_group(&self, _group: u32) -> Result<RaftGroupStorage> {
+    fn open_raft_group(&self) -> Result<RaftGroupStorage> {
         self.check_alive()?;
         self.disk.mark_read_by(self.life);
         let log = Log::open(self);
