@@ -152,13 +152,10 @@ impl RaftGroup {
     }
 }
 
-pub(crate) fn to_leader_hint(core: &RaftGroup, leader: Leader) -> LeaderHint {
-    let term = core.roles.borrow().term;
-    LeaderHint { node: leader.node.0, peer_address: leader.peer_address, client_address: leader.client_address, term }
-}
-
 /// Builds the reply that tells a caller that this node is not the leader.
 pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> NotLeader {
     let leader = leader.filter(|leader| leader.node.0 != core.node);
-    NotLeader { leader: leader.map(|leader| to_leader_hint(core, leader)) }
+    let hint =
+        |Leader { node, peer_address, client_address }| LeaderHint { node: node.0, peer_address, client_address };
+    NotLeader { leader: leader.map(hint) }
 }

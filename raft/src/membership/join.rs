@@ -353,9 +353,7 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
 /// a different id, or lacks the key that the membership lists for `to`.
 pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
     let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
-    let cluster = core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default();
-    let request = HelloRequest { from: core.node, cluster: cluster.into(), to };
-    match tokio::time::timeout(HELLO_TIMEOUT, client.hello(request)).await {
+    match tokio::time::timeout(HELLO_TIMEOUT, client.hello(HelloRequest { to })).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             Err("is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned())

@@ -3,7 +3,7 @@
 
 use super::senders::{check_member, check_sender, request_remote};
 use super::{CALL_TIMEOUT, snapshot, wire};
-use crate::core::{RaftGroup, not_leader_reply, to_leader_hint};
+use crate::core::{RaftGroup, not_leader_reply};
 use crate::error::ProposeError;
 use crate::log::UNAPPLIED_BYTES_MAX;
 use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
@@ -132,10 +132,8 @@ impl peer::peer_server::Peer for Service {
             cluster: core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default().into(),
             agreed: current_agreement(&core).map(|a| a.cluster_id().to_vec()).unwrap_or_default().into(),
             initial_cluster,
-            peer_address: core.options.peer_advertise.clone(),
             client_address: core.options.client_advertise.clone(),
             name: core.options.name.clone(),
-            leader: core.leader().map(|leader| to_leader_hint(&core, leader)),
             key: core.options.network.public_key_hash().0.to_vec().into(),
         }))
     }
