@@ -84,25 +84,9 @@ pub struct Options {
     pub election_timeout_ms_max: u64,
     /// Number of log entries between two snapshots. An entry holds up to 1024 commands.
     pub snapshot_entries: u64,
-    /// Number of bytes written to the log that triggers a snapshot, even if `snapshot_entries` is not reached yet.
-    pub snapshot_bytes: u64,
     /// Number of log entries to keep even though a snapshot already covers them. They let a node that was briefly down catch up without
     /// receiving a snapshot.
     pub log_keep_entries: u64,
-    /// Maximum total size of the entries that `log_keep_entries` keeps in the log.
-    pub log_keep_bytes: u64,
-    /// Maximum number of commands in the proposal queue; more are rejected as overloaded.
-    pub queue_items_max: usize,
-    /// Maximum size of the commands in the proposal queue.
-    pub queue_bytes_max: usize,
-    /// Maximum number of entries proposed and not yet applied. A higher limit hides disk latency. A lower limit packs more commands into
-    /// each entry.
-    pub in_flight_entries_max: usize,
-    /// Approximate maximum number of client commands that are proposed and not yet applied. A new command may have to wait for this many
-    /// earlier commands. Calls with many commands are split into parts of half this size. A higher limit raises the throughput with distant
-    /// peers: with a round trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time that a client
-    /// with few commands waits behind busy clients.
-    pub in_flight_items_max: usize,
     /// Timeout for a proposed command. When it expires, the caller gets an `Overloaded` error if the command was still in the queue, and
     /// otherwise an `Unknown` error.
     pub propose_timeout_ms: u64,
@@ -136,13 +120,7 @@ impl Options {
             election_timeout_ms_min: ELECTION_TIMEOUT_MS_DEFAULT.start,
             election_timeout_ms_max: ELECTION_TIMEOUT_MS_DEFAULT.end,
             snapshot_entries: 20_000,
-            snapshot_bytes: 256 * 1024 * 1024,
             log_keep_entries: 20_000,
-            log_keep_bytes: 64 * 1024 * 1024,
-            queue_items_max: 32 * 1024,
-            queue_bytes_max: 64 * 1024 * 1024,
-            in_flight_entries_max: 4,
-            in_flight_items_max: 512,
             propose_timeout_ms: 5_000,
             read_timeout_ms: 5_000,
         }
@@ -153,7 +131,6 @@ impl Options {
     /// # Errors
     /// Fails if an option is invalid. The error names the option and says what is expected.
     pub fn validate(&self) -> Result<(), RaftError> {
-        let bad = |option, problem: &str| Err(RaftError::Option { option, problem: problem.to_owned() });
         for (option, address) in
             [("peer_advertise", &self.peer_advertise), ("client_advertise", &self.client_advertise)]
                 .into_iter()
@@ -162,23 +139,10 @@ impl Options {
         {
             check_address(option, address)?;
         }
-        check_name(&self.name)?;
-        if self.heartbeat_ms == 0 || self.election_timeout_ms_min <= self.heartbeat_ms {
-            return bad("election_timeout_ms_min", "must be more than a heartbeat, and a heartbeat at least 1 ms");
+        if self.snapshot_entries == 0 {
+            return Err(RaftError::Option { option: "snapshot_entries", problem: "must be at least 1".to_owned() });
         }
-        if self.election_timeout_ms_max <= self.election_timeout_ms_min {
-            return bad("election_timeout_ms_max", "must be more than election_timeout_ms_min");
-        }
-        if !self.join.is_empty() && !self.initial_cluster.is_empty() {
-            return bad("join", "excludes initial_cluster: a node either creates a cluster or joins one");
-        }
-        if self.snapshot_entries == 0 || self.in_flight_entries_max == 0 || self.in_flight_items_max == 0 {
-            return bad("snapshot_entries, in_flight_entries_max, in_flight_items_max", "must be at least 1");
-        }
-        if self.queue_items_max == 0 || self.queue_bytes_max < sched_core::limits::ENTRY_BYTES_MAX {
-            return bad("queue_items_max, queue_bytes_max", "must hold at least one whole entry of the log");
-        }
-        Ok(())
+        check_name(&self.name)
     }
 }
 

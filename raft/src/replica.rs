@@ -471,7 +471,7 @@ async fn build_core(
     };
     let core = RaftGroup {
         node,
-        queue: Queue::new(&options),
+        queue: Queue::new(),
         options,
         data,
         raft,

@@ -15,6 +15,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Number of bytes written to the log that triggers a snapshot, even if `snapshot_entries` is not reached yet.
+const SNAPSHOT_BYTES: u64 = 256 * 1024 * 1024;
+/// Maximum total size of the entries that `log_keep_entries` keeps in the log.
+const LOG_KEEP_BYTES: u64 = 64 * 1024 * 1024;
 /// Minimum time between two checks of the log's size. The size changes with every entry, and checking after each entry would waste CPU time
 /// on every node.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -172,7 +176,7 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
             (snapshots.get().map_or(0, |id| id.index()), metrics.purged.map_or(0, |id| id.index()))
         };
         let since = snapshot.max(asked);
-        if at >= since + core.options.snapshot_entries || sizes.bytes_after(since) >= core.options.snapshot_bytes {
+        if at >= since + core.options.snapshot_entries || sizes.bytes_after(since) >= SNAPSHOT_BYTES {
             asked = at;
             if core.raft.trigger().snapshot().await.is_err() {
                 return;
@@ -180,7 +184,7 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
         }
         let upto = snapshot
             .saturating_sub(core.options.log_keep_entries)
-            .max(sizes.first_index_within_bytes(snapshot, core.options.log_keep_bytes).saturating_sub(1));
+            .max(sizes.first_index_within_bytes(snapshot, LOG_KEEP_BYTES).saturating_sub(1));
         // Purge the log only once per snapshot, because each purge is a disk write that delays other writes to the log.
         let due = upto > purged && std::mem::replace(&mut purged_for, snapshot) != snapshot;
         if due && core.raft.trigger().purge_log(upto.min(snapshot)).await.is_err() {

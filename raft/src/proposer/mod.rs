@@ -36,6 +36,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+/// Maximum number of entries proposed and not yet applied. A higher limit hides disk latency. A lower limit packs more commands into
+/// each entry.
+const IN_FLIGHT_ENTRIES_MAX: usize = 4;
 /// Maximum size of a command. It is half the maximum size of a log record, which leaves room for the rest of the log entry.
 pub(crate) const COMMAND_BYTES_MAX: usize = sched_core::limits::RECORD_BYTES_MAX / 2;
 /// Size from which a client's command counts as large.
@@ -61,11 +64,9 @@ pub(crate) async fn propose(
     let mut answers = Vec::with_capacity(items.len());
     let part_items_max = match lane {
         ProposalSource::Internal | ProposalSource::Rider => ENTRY_COMMANDS_MAX,
-        // The commands are split into parts below. Limit each part to half of `in_flight_items_max`, so that a single client call does not
+        // The commands are split into parts below. Limit each part to half of `IN_FLIGHT_ITEMS_MAX`, so that a single client call does not
         // use up all in-flight capacity.
-        ProposalSource::Client(_) | ProposalSource::Bulk(_) => {
-            (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX)
-        }
+        ProposalSource::Client(_) | ProposalSource::Bulk(_) => queue::IN_FLIGHT_ITEMS_MAX / 2,
     };
     let parts = split_into_parts(items, part_items_max);
     // All parts take the same lane, so that they keep their order.
@@ -147,7 +148,7 @@ fn unknown_outcome_errors(core: &RaftGroup, items: usize, reason: &str) -> impl 
 
 /// Proposes queued commands until the replica stops.
 pub(crate) async fn run(core: Arc<RaftGroup>) {
-    let in_flight = Arc::new(Semaphore::new(core.options.in_flight_entries_max));
+    let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_ENTRIES_MAX));
     let mut roles = core.roles.subscribe();
     loop {
         let permit = wait_refusing_on_leadership_loss(&core, &mut roles, in_flight.clone().acquire_owned()).await;

@@ -2,13 +2,21 @@
 
 use super::fair::{FairQueue, Ticket};
 use crate::error::ProposeError;
-use crate::options::Options;
 use parking_lot::Mutex;
 use sched_core::command::Reply;
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 use sched_core::tables::codec::EncodedItem;
 use tokio::sync::{Notify, oneshot};
 
+/// Maximum number of commands in the proposal queue; more are rejected as overloaded.
+const QUEUE_ITEMS_MAX: usize = 32 * 1024;
+/// Maximum size of the commands in the proposal queue.
+const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Approximate maximum number of client commands that are proposed and not yet applied. A new command may have to wait for this many
+/// earlier commands. Calls with many commands are split into parts of half this size. A higher limit raises the throughput with distant
+/// peers: with a round trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time that a client
+/// with few commands waits behind busy clients.
+pub(super) const IN_FLIGHT_ITEMS_MAX: usize = 512;
 /// Delay that a caller should wait before it retries when the queue is full. It is about the time needed to commit a few dozen entries.
 pub(super) const RETRY_AFTER_MS: u64 = 100;
 /// If both the leader and clients have commands queued, 1/n of each log entry is reserved for client commands, where n is this number.
@@ -74,13 +82,13 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    pub(crate) fn new(options: &Options) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             lanes: Mutex::new(SourceQueues::default()),
             wake: Notify::new(),
-            items_max: options.queue_items_max,
-            bytes_max: options.queue_bytes_max,
-            in_flight_max: options.in_flight_items_max,
+            items_max: QUEUE_ITEMS_MAX,
+            bytes_max: QUEUE_BYTES_MAX,
+            in_flight_max: IN_FLIGHT_ITEMS_MAX,
         }
     }
 
