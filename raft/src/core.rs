@@ -10,7 +10,7 @@ use crate::machine::StateMachine;
 use crate::membership::agreement::BootstrapAgreement;
 use crate::net::client::ClientFactory;
 use crate::net::peers::Peers;
-use crate::net::refusals::{LogRateLimiter, RestartedRemovedNodes};
+use crate::net::refusals::LogRateLimiter;
 use crate::net::wire::StreamAppendResult;
 use crate::options::Options;
 use crate::proposer::Queue;
@@ -69,8 +69,6 @@ pub(crate) struct RaftGroup {
     pub(crate) leader_contacts: AtomicU64,
     /// Cancelled when this node learns that it was removed from the cluster.
     pub(crate) removed: CancellationToken,
-    /// Removed nodes that were started again.
-    pub(crate) returned: RestartedRemovedNodes,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }

@@ -14,7 +14,7 @@ use crate::net::client::ClientFactory;
 use crate::net::enroll::{EnrollService, TOKEN_BYTES_MAX};
 use crate::net::pace::Pace;
 use crate::net::peers::Peers;
-use crate::net::refusals::{LogRateLimiter, RestartedRemovedNodes, UNKNOWN_PEER_LOG_INTERVAL};
+use crate::net::refusals::{LogRateLimiter, UNKNOWN_PEER_LOG_INTERVAL};
 use crate::net::senders::PeerAuthInterceptor;
 use crate::net::service::Service;
 use crate::net::spare::SpareFollowers;
@@ -217,11 +217,6 @@ impl Replica {
     /// counts as a member.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.core.is_removed(node.0)
-    }
-
-    /// Returns the removed nodes that were started again within the last hour, with their addresses.
-    pub fn restarted_removed_nodes(&self) -> Vec<(NodeId, String)> {
-        self.core.returned.list()
     }
 
     /// Returns the cluster members known to this node.
@@ -492,7 +487,6 @@ async fn build_core(
         stranger_log: LogRateLimiter::with_interval(UNKNOWN_PEER_LOG_INTERVAL),
         leader_contacts: AtomicU64::new(0),
         removed: CancellationToken::new(),
-        returned: RestartedRemovedNodes::default(),
         stop,
         tasks: TaskTracker::new(),
     };

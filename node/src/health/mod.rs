@@ -133,13 +133,6 @@ pub(crate) fn examine_member(health: &MemberHealth) -> Vec<Finding> {
 }
 
 fn examine_membership(snapshot: &Snapshot, found: &mut Vec<Finding>) {
-    for (node, address) in &snapshot.removed_nodes {
-        let text = format!(
-            "node {node} at {address} was removed from the cluster, and was started again within the last hour"
-        );
-        let advice = "stop it permanently, or empty its data folder and start it with --join as a new node";
-        found.push(Finding::new(Membership, text, advice));
-    }
     if snapshot.members.iter().filter(|health| health.member.voter).count() == 2 {
         found.push(Finding::new(
             Membership,

@@ -23,8 +23,6 @@ pub(crate) struct Snapshot {
     pub(crate) rejects_work: bool,
     pub(crate) are_slots_full: bool,
     pub(crate) members: Vec<MemberHealth>,
-    /// Ids and addresses of removed nodes that were started again.
-    pub(crate) removed_nodes: Vec<(sched_core::NodeId, String)>,
     /// Each replica's state hashes at certain log indexes, keyed by node id. This node's own hashes have the key 0.
     pub(crate) replica_hashes: BTreeMap<u64, Vec<ComparePoint>>,
     /// Namespace, name and fetch status of each calendar that is imported from a URL.

@@ -1,8 +1,8 @@
 use super::*;
 use crate::testing::healthy_voter;
+use sched_core::Timestamp;
 use sched_core::calendar::SourceStatus;
 use sched_core::tables::SchedulerMetadata;
-use sched_core::{NodeId, Timestamp};
 use sched_proto::v1::Severity::{self, Error, Note, Warning};
 use sched_raft::Member;
 
@@ -48,7 +48,6 @@ fn each_fault_reaches_check_status_alarms_and_ping_as_documented() {
         (|s| s.members[0].clock_ahead_ms = Some(-501), "behind leader time", Error, Some("clock:n1"), Some(60), false),
         (|s| s.members[0].clock_ahead_ms = Some(500), "ahead of leader time", Warning, None, None, false),
         (|s| s.members[0].member.voter = false, "two voters", Warning, None, None, false),
-        (|s| s.removed_nodes.push((NodeId(4), "n4:7500".into())), "was removed", Warning, None, None, false),
         (|s| s.members[0].zone_data = Some("2026a".into()), "2026a, 2026b", Warning, None, None, false),
         (|s| s.now = Timestamp::MAX, "more than a year old", Warning, None, None, false),
         (|s| s.replica_hashes.extend([(2, points(&[(1, 8)]))]), "leader, n2", Error, Some("replicas"), Some(0), false),

@@ -175,7 +175,6 @@ async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) ->
     if core.refusal_log.should_log(node) {
         tracing::warn!(node, address, "a removed node was started again");
     }
-    core.returned.record(node, address);
     Ok(MemberStatus::Removed)
 }
 

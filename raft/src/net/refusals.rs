@@ -5,7 +5,6 @@
 
 use crate::types::MemberInfo;
 use parking_lot::Mutex;
-use sched_core::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -49,30 +48,6 @@ impl Refusals {
     }
 }
 
-/// How long to remember that a removed node was started again.
-const REMOVED_NODE_RETENTION: Duration = Duration::from_secs(3600);
-
-/// Removed nodes that were started again, with their address and the time of their last request.
-#[derive(Default)]
-pub(crate) struct RestartedRemovedNodes(Mutex<BTreeMap<u64, (String, Instant)>>);
-
-impl RestartedRemovedNodes {
-    pub(crate) fn record(&self, node: u64, address: &str) {
-        let mut known = self.0.lock();
-        known.retain(|_, (_, at)| at.elapsed() < REMOVED_NODE_RETENTION);
-        if known.len() < SENDERS_MAX || known.contains_key(&node) {
-            known.insert(node, (address.to_owned(), Instant::now()));
-        }
-    }
-
-    /// Returns the id and address of each removed node that sent a request within the last hour.
-    pub(crate) fn list(&self) -> Vec<(NodeId, String)> {
-        let known = self.0.lock();
-        let recent = known.iter().filter(|(_, (_, at))| at.elapsed() < REMOVED_NODE_RETENTION);
-        recent.map(|(node, (address, _))| (NodeId(*node), address.clone())).collect()
-    }
-}
-
 /// Suppresses repeated log lines. It allows one line per subject in each `interval`.
 pub(crate) struct LogRateLimiter<T = u64> {
     interval: Duration,
@@ -110,20 +85,6 @@ impl<T: Ord> LogRateLimiter<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn restarted_removed_nodes_expire_after_an_hour_and_are_bounded() {
-        let returned = RestartedRemovedNodes::default();
-        returned.record(7, "a:1");
-        returned.record(7, "b:1");
-        assert_eq!(returned.list(), [(NodeId(7), "b:1".to_owned())]);
-        (0..1000).for_each(|node| returned.record(node, "c:1"));
-        assert_eq!(returned.list().len(), SENDERS_MAX);
-        tokio::time::advance(REMOVED_NODE_RETENTION).await;
-        assert_eq!(returned.list(), []);
-        returned.record(8, "d:1");
-        assert_eq!(returned.list(), [(NodeId(8), "d:1".to_owned())]);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn refusals_are_logged_rarely_and_kept_until_cleared() {

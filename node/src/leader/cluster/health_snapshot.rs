@@ -36,7 +36,6 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
         rejects_work: term.is_some_and(LeaderTerm::refuses_work),
         are_slots_full: term.map(|term| term.registry.capacity()).is_some_and(|(.., free)| free == 0),
         members: members(shared, term),
-        removed_nodes: shared.replica.restarted_removed_nodes(),
         replica_hashes,
         calendar_sources: state::calendar_sources(&view).or_stop(),
         request_keys: state::request_key_counts(&view).or_stop(),

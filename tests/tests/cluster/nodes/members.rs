@@ -116,9 +116,6 @@ fn removed_member_exits_with_advice() {
                 "this node was removed from the cluster; to add it again, empty its data folder and use --join";
             ensure!(log.matches(advice).count() == start, "start {start}: {log}");
         }
-        let check = cluster.cli(&["check"]).await?.stdout;
-        let said = format!("node {gone_id} at {} was removed from the cluster", cluster.nodes[gone].peer);
-        ensure!(check.contains(&said), "{check}");
         let workers = cluster.json(&["workers"]).await?;
         let name = cluster.nodes[gone].name.clone();
         ensure!(
