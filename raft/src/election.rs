@@ -58,7 +58,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
         }
         let late = next.elapsed();
         if timers.record_timer_delay(late) {
-            core.board.counters.delays.add(1);
+            core.board.counters.lock().delays += 1;
             tracing::warn!(late_ms = late.as_millis() as u64, "consensus did not run in time");
         }
         let mut pause = timers.heartbeat;

@@ -77,7 +77,6 @@ struct AppliedBatch {
     effects: Vec<LeaderHint>,
     /// The replies of each entry.
     replies: Vec<Replies>,
-    items: usize,
 }
 
 impl StateMachine {
@@ -126,9 +125,6 @@ impl StateMachine {
             }
         };
         let done = done.map_err(|e| self.faults.record(e))?;
-        let counters = &self.board.counters;
-        counters.applied_entries.add(done.replies.len());
-        counters.applied_items.add(done.items);
         self.members = done.members;
         self.publish_removed_members();
         // Publish the position and the effects before the proposers get their replies.
@@ -184,7 +180,6 @@ fn stage_entries(
     let mut staged = StagedView::new(view);
     let mut effects = Vec::new();
     let mut replies = Vec::with_capacity(entries.len());
-    let mut items = 0;
     for entry in entries {
         let id = entry.id();
         let mut answers = Vec::new();
@@ -196,7 +191,6 @@ fn stage_entries(
             EntryPayload::Normal(EncodedCommands(bytes)) => {
                 let entry: Entry = codec::decode(Kind::Entry, bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
                 let at = LogPosition { index: id.index(), term: log_id_term(&id) };
-                items += entry.items.len();
                 answers.reserve_exact(entry.items.len());
                 for outcome in apply(&mut staged, at, &entry)? {
                     effects.extend(outcome.effects);
@@ -207,7 +201,7 @@ fn stage_entries(
         effects.push(LeaderHint::Applied { index: id.index() });
         replies.push(Replies(answers));
     }
-    let done = AppliedBatch { last, members, effects, replies, items };
+    let done = AppliedBatch { last, members, effects, replies };
     Ok((staged.into_changes(), done))
 }
 
@@ -303,7 +297,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         });
         let info = installed.await?.map_err(|e| self.faults.record(e))?;
         self.reload()?;
-        self.board.counters.snapshots_installed.add(1);
+        self.board.counters.lock().snapshots_installed += 1;
         tracing::info!(snapshot = %info.id, bytes = info.total_bytes, last = ?meta.last_log_id, "snapshot installed");
         Ok(())
     }
@@ -353,7 +347,7 @@ impl RaftSnapshotBuilder<TypeConfig> for TableSnapshotBuilder {
             .await
             .map_err(|e| self.faults.record(e))?
             .map_err(|e| self.faults.record(e))?;
-        self.board.counters.snapshots_built.add(1);
+        self.board.counters.lock().snapshots_built += 1;
         let info = reader.manifest().info();
         tracing::info!(snapshot = %info.id, bytes = info.total_bytes, last = ?info.applied.index(), "snapshot built");
         to_raft_snapshot(reader, &self.faults)

@@ -143,7 +143,7 @@ async fn request_read_index(core: &RaftGroup, role: &Role, forward: bool) -> Res
             return request_read_index_from_leader(core, leader).await;
         }
     }
-    core.board.counters.quorum_rounds.add(1);
+    core.board.counters.lock().quorum_rounds += 1;
     // Always start a new quorum round. The leader lease is never used for reads.
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let fresh = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);

@@ -247,11 +247,9 @@ impl Replica {
         let raft = core.raft.metrics();
         let raft = raft.borrow_watched();
         let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index());
-        let role = core.roles.borrow();
         let log = core.log_store.stats();
-        let mut metrics = Metrics {
+        Metrics {
             term: raft.current_term,
-            leading: role.leading,
             last_log_index: raft.last_log_index.unwrap_or(0),
             committed_index: index(&raft.cluster_committed),
             applied_index: core.board.applied().index,
@@ -261,10 +259,8 @@ impl Replica {
             waiting_items: core.queue.queued_items() as u64,
             log_syncs: log.syncs,
             log_sync_ns: log.write_ns,
-            ..Metrics::default()
-        };
-        core.board.counters.copy_to(&mut metrics);
-        metrics
+            ..*core.board.counters.lock()
+        }
     }
 
     /// Subscribes to the effects of each batch applied on this node. A slow receiver misses some effects, which is harmless: effects are

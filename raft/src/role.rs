@@ -77,8 +77,6 @@ pub enum BootstrapState {
 pub struct Metrics {
     /// Highest term this node has seen.
     pub term: u64,
-    /// Whether this node leads.
-    pub leading: bool,
     /// Index of the last log entry.
     pub last_log_index: u64,
     /// Index of the last entry known to be stored by a quorum.
@@ -103,16 +101,10 @@ pub struct Metrics {
     pub unknown: u64,
     /// Commands in the proposal queue.
     pub waiting_items: u64,
-    /// Entries applied.
-    pub applied_entries: u64,
-    /// Commands applied.
-    pub applied_items: u64,
     /// Elections won by this node.
     pub elections_won: u64,
     /// Snapshots built.
     pub snapshots_built: u64,
-    /// Snapshots sent to peers.
-    pub snapshots_sent: u64,
     /// Snapshots installed.
     pub snapshots_installed: u64,
     /// Peer messages that this node refused.

@@ -40,7 +40,7 @@ pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
         let won = role.leading && !core.roles.borrow().leading;
         let changed = core.roles.send_if_modified(|current| std::mem::replace(current, role.clone()) != role);
         if won {
-            core.board.counters.elections_won.add(1);
+            core.board.counters.lock().elections_won += 1;
         }
         if changed {
             tracing::info!(term = role.term, leader = ?role.leader.map(|l| l.node.0), leading = role.leading, "role");

@@ -224,12 +224,9 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         ("proposed_entries", "Log entries proposed for these commands", m.proposed_entries),
         ("proposals_overloaded", "Calls rejected because the proposer's queue was full", m.overloaded),
         ("proposals_unknown", "Commands with unknown outcome", m.unknown),
-        ("applied_entries", "Entries applied", m.applied_entries),
-        ("applied_commands", "Commands applied", m.applied_items),
         ("elections_won", "Elections this node has won", m.elections_won),
         ("consensus_delays", "Times that consensus ran too late, usually because the machine is busy", m.delays),
         ("snapshots_built", "Snapshots built", m.snapshots_built),
-        ("snapshots_sent", "Snapshots sent to others", m.snapshots_sent),
         ("snapshots_installed", "Snapshots installed from others", m.snapshots_installed),
         ("peer_messages_refused", "Peer messages refused by this node", m.peer_refused),
         (

@@ -6,7 +6,7 @@ use super::peers::{PeerConnections, Peers};
 use super::wire::{RpcError, status_to_rpc_error, unreachable_error};
 use super::{append, snapshot, wire};
 use crate::machine::{Snapshot, SnapshotData};
-use crate::shared::Counters;
+use crate::role::Metrics;
 use crate::timers::ElectionTimers;
 use crate::types::{MemberInfo, TypeConfig, Vote};
 use futures::{Stream, StreamExt as _, stream};
@@ -34,7 +34,7 @@ use tonic::{Code, Status, Streaming};
 pub(crate) struct ClientFactory {
     pub(crate) timers: Arc<ElectionTimers>,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) counters: Arc<Mutex<Metrics>>,
     /// Index of the last entry of this node's log.
     pub(crate) log_end: watch::Receiver<u64>,
     pub(crate) pace: Arc<Pace>,
@@ -97,7 +97,7 @@ impl RaftClient {
             }
             Ok(Err(status)) => {
                 if status.code() == Code::FailedPrecondition {
-                    self.shared.counters.refused_by_peers.add(1);
+                    self.shared.counters.lock().refused_by_peers += 1;
                     self.shared.peers.refusals.record(self.target, &self.addresses.peer_address, status.message());
                 }
                 Err(status_to_rpc_error(&status))
@@ -117,7 +117,7 @@ impl RaftClient {
         limit: Duration,
     ) -> Result<wire::StreamAppendResult, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
-        self.shared.counters.heartbeats_sent.add(1);
+        self.shared.counters.lock().heartbeats_sent += 1;
         // A failure or timeout drops the stream, so that a late reply is never taken for that of a newer heartbeat.
         let open = self.stream.lock().take();
         let reply = self.call_with_timeout(RPCTypes::AppendEntries, limit, async {
@@ -198,7 +198,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 let term = Arc::new(AtomicU64::new(0));
                 let (seen, counters) = (term.clone(), self.shared.counters.clone());
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
-                    counters.appends_sent.add(1);
+                    counters.lock().appends_sent += 1;
                     seen.store(request.vote.leader_id().term, Ordering::Relaxed);
                 });
                 let open = append::open_stream(
@@ -290,7 +290,6 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                         tracing::warn!(member = self.target, %error, "snapshot not sent, retrying");
                     }
                 })?;
-                self.shared.counters.snapshots_sent.add(1);
                 Ok(SnapshotResponse::new(vote))
             }
         }

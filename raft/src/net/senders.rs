@@ -86,7 +86,7 @@ fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Pee
 
 /// Closes the connection, and returns the error status that rejects the message.
 fn refuse_and_close(core: &RaftGroup, remote: Option<&RemoteEnd>, why: String) -> Status {
-    core.board.counters.peer_refused.add(1);
+    core.board.counters.lock().peer_refused += 1;
     let address = remote.and_then(RemoteEnd::address);
     if core.stranger_log.should_log(address) {
         let from = address.map(tracing::field::display);

@@ -77,7 +77,7 @@ fn check_route_and_sender(core: &RaftGroup, remote: &RemoteEnd, route: Option<&R
 fn check_receiver<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Route, Status> {
     let checked = check_route(core, route);
     if let Err(status) = &checked {
-        core.board.counters.peer_refused.add(1);
+        core.board.counters.lock().peer_refused += 1;
         let from = route.map_or(0, |route| route.from);
         if core.refusal_log.should_log(from) {
             tracing::warn!(node = core.node, from, why = status.message(), "a peer's message was refused");

@@ -86,7 +86,7 @@ pub(crate) async fn propose(
                 Ok(Ok(part)) => answers.extend(part),
                 Ok(Err(_)) => answers.extend(unknown_outcome_errors(core, items, "the replica stopped")),
                 Err(_) if core.queue.withdraw(lane, ticket) => {
-                    core.board.counters.overloaded.add(1);
+                    core.board.counters.lock().overloaded += 1;
                     let error =
                         ProposeError::Overloaded { waiting: core.queue.queued_items(), retry_after_ms: RETRY_AFTER_MS };
                     answers.extend(std::iter::repeat_n(Err(error), items));
@@ -131,18 +131,18 @@ fn enqueue(
     let (reply, answer) = oneshot::channel();
     match core.queue.push(lane, Proposal { items, bytes, reply }) {
         Ok(ticket) => {
-            core.board.counters.proposed_items.add(count);
+            core.board.counters.lock().proposed_items += count as u64;
             Ok((ticket, answer))
         }
         Err(error) => {
-            core.board.counters.overloaded.add(1);
+            core.board.counters.lock().overloaded += 1;
             Err(error)
         }
     }
 }
 
 fn unknown_outcome_errors(core: &RaftGroup, items: usize, reason: &str) -> impl Iterator<Item = ProposeResult> + use<> {
-    core.board.counters.unknown.add(items);
+    core.board.counters.lock().unknown += items as u64;
     std::iter::repeat_n(Err(ProposeError::Unknown { reason: reason.to_owned() }), items)
 }
 
@@ -219,7 +219,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
     };
     let commands = EncodedCommands(codec::encode_entry(leader.term(), stamp, &items).into());
     drop(items);
-    core.board.counters.proposed_entries.add(1);
+    core.board.counters.lock().proposed_entries += 1;
     // If the callback is dropped without being called, the reply channels in `callers` close, and the callers report an unknown outcome.
     let answered = ProposalCallback::new({
         let core = core.clone();
@@ -273,6 +273,6 @@ fn answer_with_unknown_outcome(
     reason: &str,
 ) {
     let error = ProposeError::Unknown { reason: reason.to_owned() };
-    core.board.counters.unknown.add(callers.iter().map(|(items, _)| items).sum());
+    core.board.counters.lock().unknown += callers.iter().map(|(items, _)| items).sum::<usize>() as u64;
     refuse_callers(callers, &error);
 }
