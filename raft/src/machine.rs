@@ -298,7 +298,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let info = installed.await?.map_err(|e| self.faults.record(e))?;
         self.reload()?;
         self.board.counters.lock().snapshots_installed += 1;
-        tracing::info!(snapshot = %info.id, bytes = info.total_bytes, last = ?meta.last_log_id, "snapshot installed");
+        tracing::info!(snapshot = %info.id, bytes = info.total_bytes(), last = ?meta.last_log_id, "snapshot installed");
         Ok(())
     }
 
@@ -348,8 +348,8 @@ impl RaftSnapshotBuilder<TypeConfig> for TableSnapshotBuilder {
             .map_err(|e| self.faults.record(e))?
             .map_err(|e| self.faults.record(e))?;
         self.board.counters.lock().snapshots_built += 1;
-        let info = reader.manifest().info();
-        tracing::info!(snapshot = %info.id, bytes = info.total_bytes, last = ?info.applied.index(), "snapshot built");
+        let info = reader.manifest();
+        tracing::info!(snapshot = %info.id, bytes = info.total_bytes(), last = ?info.applied.index(), "snapshot built");
         to_raft_snapshot(reader, &self.faults)
     }
 }

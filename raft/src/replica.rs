@@ -417,7 +417,7 @@ fn snapshot_if_tables_ahead(group: &RaftGroupStorage) -> Result<(), StorageError
     let last = last.max(group.log.last_purged_position().map(|purged| purged.index));
     let applied = group.state.applied_state()?.index();
     if applied > last && group.snapshots.newest().and_then(|newest| newest.manifest().applied.index()) < applied {
-        let info = group.snapshots.build()?.manifest().info();
+        let info = group.snapshots.build()?.manifest().clone();
         tracing::warn!(snapshot = %info.id, ?applied, ?last, "tables are ahead of the log; built a snapshot");
     }
     Ok(())

@@ -5,7 +5,7 @@
 
 use crate::error::{Result, StorageError};
 use crate::record::{AppliedState, Identity, LogPosition};
-use crate::snapshot::{Manifest, SnapshotInfo};
+use crate::snapshot::Manifest;
 use bytes::Bytes;
 use sched_core::tables::{Changes, View};
 use std::path::Path;
@@ -257,5 +257,5 @@ pub trait ReceivedSnapshot: Send + Sync {
     ///
     /// # Errors
     /// Returns an error if the database or a disk operation fails, or the files do not match the manifest. The tables are then unchanged.
-    fn install(self: Box<Self>) -> Result<SnapshotInfo>;
+    fn install(self: Box<Self>) -> Result<Manifest>;
 }

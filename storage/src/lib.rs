@@ -46,4 +46,4 @@ pub use offload::offload;
 pub use options::StorageOptions;
 pub use pace::RateLimiter;
 pub use record::{AppliedState, Identity, LogPosition};
-pub use snapshot::{Manifest, ManifestFile, SnapshotInfo};
+pub use snapshot::{Manifest, ManifestFile};

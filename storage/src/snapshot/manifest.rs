@@ -86,11 +86,6 @@ impl Manifest {
         self.files.iter().map(|f| f.size).sum()
     }
 
-    /// Returns the snapshot's name, log position and size.
-    pub fn info(&self) -> SnapshotInfo {
-        SnapshotInfo { id: self.id.clone(), applied: self.applied.clone(), total_bytes: self.total_bytes() }
-    }
-
     /// Returns the manifest entry for the file with this name.
     pub(super) fn file(&self, name: &str) -> Option<&ManifestFile> {
         self.files.iter().find(|f| f.name == name)
@@ -136,17 +131,6 @@ fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
     let mut sha256 = [0; digest::SHA256_OUTPUT_LEN];
     sha256.copy_from_slice(sha.finish().as_ref());
     Ok((size, sha256))
-}
-
-/// Name, log position and size of a snapshot.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotInfo {
-    /// Name, unique in the cluster.
-    pub id: String,
-    /// Log position up to which the snapshot includes all entries.
-    pub applied: AppliedState,
-    /// Total size of all files.
-    pub total_bytes: u64,
 }
 
 #[cfg(test)]

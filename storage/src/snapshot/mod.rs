@@ -16,7 +16,7 @@ use crate::interface::{SnapshotReader, SnapshotWriter, Snapshots};
 use crate::offload::run_at_low_priority;
 use crate::record::AppliedState;
 use crate::state::RocksState;
-pub use manifest::{Manifest, ManifestFile, SnapshotInfo};
+pub use manifest::{Manifest, ManifestFile};
 use receive::IncomingSnapshot;
 use std::path::Path;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ impl Snapshots for RocksSnapshots {
 
 impl RocksSnapshots {
     /// See [`crate::ReceivedSnapshot::install`].
-    fn install(&self, manifest: Manifest, files: ScratchDir) -> Result<SnapshotInfo> {
+    fn install(&self, manifest: Manifest, files: ScratchDir) -> Result<Manifest> {
         let reader = match self.stored.find(&manifest.id) {
             // Reuse the stored copy. This snapshot was received before, but its installation was interrupted.
             Some(known) if *known.manifest() == manifest => {
@@ -76,7 +76,7 @@ impl RocksSnapshots {
         };
         self.state.replace(&reader)?;
         self.stored.prune();
-        Ok(reader.manifest().info())
+        Ok(reader.manifest().clone())
     }
 
     /// Returns a snapshot id that is unique in the cluster.

@@ -1,7 +1,7 @@
 //! Receives snapshots from peers.
 
+use super::RocksSnapshots;
 use super::manifest::Manifest;
-use super::{RocksSnapshots, SnapshotInfo};
 use crate::error::{IoContext, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::{ReceivedSnapshot, SnapshotWriter};
@@ -109,7 +109,7 @@ impl SnapshotWriter for IncomingSnapshot {
 }
 
 impl ReceivedSnapshot for VerifiedSnapshot {
-    fn install(self: Box<Self>) -> Result<SnapshotInfo> {
+    fn install(self: Box<Self>) -> Result<Manifest> {
         self.0.snapshots.install(self.0.manifest, self.0.scratch)
     }
 }

@@ -2,20 +2,18 @@
 
 use crate::support::*;
 use sched_core::tables::{Table, View};
-use sched_storage::{
-    Manifest, ManifestFile, RaftGroupStorage, ReceivedSnapshot, SnapshotInfo, SnapshotReader, StorageError,
-};
+use sched_storage::{Manifest, ManifestFile, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, StorageError};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-fn build(group: &RaftGroupStorage) -> SnapshotInfo {
-    group.snapshots.build().unwrap().manifest().info()
+fn build(group: &RaftGroupStorage) -> Manifest {
+    group.snapshots.build().unwrap().manifest().clone()
 }
 
-fn newest(group: &RaftGroupStorage) -> Option<SnapshotInfo> {
-    group.snapshots.newest().map(|reader| reader.manifest().info())
+fn newest(group: &RaftGroupStorage) -> Option<Manifest> {
+    group.snapshots.newest().map(|reader| reader.manifest().clone())
 }
 
 /// Returns the newest snapshot, which must have this id.
@@ -28,7 +26,7 @@ fn snapshot_reader(group: &RaftGroupStorage, id: &str) -> Arc<dyn SnapshotReader
 fn send(
     from: &RaftGroupStorage,
     to: &RaftGroupStorage,
-    info: &SnapshotInfo,
+    info: &Manifest,
 ) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
     transfer(&*snapshot_reader(from, &info.id), to)
 }

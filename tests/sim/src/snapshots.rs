@@ -7,8 +7,8 @@ use crate::mutants::Mutant;
 use crate::tables::{Image, Tables};
 use bytes::Bytes;
 use sched_storage::{
-    AppliedState, Manifest, ManifestFile, ReceivedSnapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots,
-    Storage, StorageError,
+    AppliedState, Manifest, ManifestFile, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, Storage,
+    StorageError,
 };
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
@@ -156,11 +156,11 @@ impl SnapshotWriter for IncomingSnapshot {
 }
 
 impl ReceivedSnapshot for VerifiedSnapshot {
-    fn install(self: Box<Self>) -> Result<SnapshotInfo> {
+    fn install(self: Box<Self>) -> Result<Manifest> {
         let Self { snapshots, stored } = *self;
         snapshots.dir.check_alive()?;
         let image = stored.image(&snapshots.dir)?;
-        let info = stored.manifest.info();
+        let info = stored.manifest.clone();
         snapshots.store(stored);
         snapshots.state.replace(image)?;
         Ok(info)
