@@ -388,12 +388,6 @@ impl Replica {
     }
 }
 
-impl std::fmt::Debug for Replica {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Replica").field("node", &self.core.node).finish_non_exhaustive()
-    }
-}
-
 /// Returns the services of the peer port.
 fn routes(core: &Arc<RaftGroup>) -> Routes {
     let peer = PeerServer::new(Service::new(core))

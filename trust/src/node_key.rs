@@ -11,7 +11,6 @@ use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PublicKeyData, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use std::fmt;
 use std::path::Path;
 use tonic::transport::Identity;
 use zeroize::Zeroizing;
@@ -66,12 +65,6 @@ impl NodeKey {
     }
 }
 
-impl fmt::Debug for NodeKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("NodeKey").field(&self.hash()).finish()
-    }
-}
-
 /// The certificate that a node presents to clients and other nodes, together with its private key.
 pub struct NodeCertificate {
     certificate: CertificateDer<'static>,
@@ -103,12 +96,6 @@ impl NodeCertificate {
     pub(crate) fn to_tonic_identity(&self) -> Identity {
         let key = pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, self.key.secret_pkcs8_der());
         Identity::from_pem(to_pem(&self.chain()), Zeroizing::new(key).as_bytes())
-    }
-}
-
-impl fmt::Debug for NodeCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeCertificate").finish_non_exhaustive()
     }
 }
 

@@ -21,7 +21,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// The TLS certificates that a port presents. All clones of this value share the same certificates.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ServerTls {
     node: Arc<ArcSwap<ServerConfig>>,
     web: Option<Arc<WebCertificate>>,

@@ -13,7 +13,6 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoClientAuth;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,13 +120,6 @@ impl WebCertificate {
 
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         self.config.load_full()
-    }
-}
-
-impl fmt::Debug for WebCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { names, files, .. } = self;
-        f.debug_struct("WebCertificate").field("names", names).field("files", files).finish_non_exhaustive()
     }
 }
 
