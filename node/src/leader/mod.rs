@@ -142,126 +142,88 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
     let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
     let mut roles = shared.replica.watch_role();
-    let mut duties: Option<LeaderJobs> = None;
     loop {
-        let wanted = {
-            let role = roles.borrow_and_update();
-            role.leading.then_some(role.term)
-        };
-        if duties.as_ref().map(|duties| duties.term.number) != wanted {
-            if let Some(old) = duties.take() {
-                old.stop(&leadership).await;
-            }
-            if let Some(number) = wanted {
-                duties = Some(LeaderJobs::start(&leadership, number));
-            }
-        }
+        let elected = async { roles.wait_for(|role| role.leading).await.map(|role| role.term) };
+        let Some(Ok(number)) = stop.run_until_cancelled(elected).await else { return };
+        let (term, mut duties) = start_duties(shared, number);
+        *leadership.term.lock() = Some(term.clone());
         tokio::select! {
-            () = stop.cancelled() => break,
-            changed = roles.changed() => if changed.is_err() { break },
-            () = wait_for_leader_job_failure(duties.as_mut()) => {
+            () = stop.cancelled() => {}
+            _ = roles.wait_for(|role| !role.leading || role.term != number) => {}
+            ended = duties.join_next() => {
                 // A duty has ended. Duties never return, so it must have panicked. Exit, because a leader that does not perform all its
                 // duties is worse than no leader.
-                tracing::error!("leader duty failed, see the log above; stopping this node so that another one leads");
+                tracing::error!(?ended, term = number, "leader duty failed; stopping this node so that another one leads");
                 std::process::exit(sched_raft::FATAL_EXIT_CODE);
             }
         }
-    }
-    if let Some(old) = duties.take() {
-        old.stop(&leadership).await;
-    }
-}
-
-/// Waits until one of the leader's background duties ends unexpectedly.
-async fn wait_for_leader_job_failure(duties: Option<&mut LeaderJobs>) {
-    match duties {
-        Some(duties) => {
-            if let Some(Err(e)) = duties.tasks.join_next().await {
-                tracing::error!(error = %e, term = duties.term.number, "leader duty failed");
-            }
-        }
-        None => std::future::pending().await,
-    }
-}
-
-struct LeaderJobs {
-    term: Arc<LeaderTerm>,
-    tasks: JoinSet<()>,
-}
-
-impl LeaderJobs {
-    fn start(leadership: &Leadership, number: u64) -> Self {
-        let shared = &leadership.auth.shared;
-        // Subscribe to effects before reading the tables, so that no effect is missed.
-        let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.subscribe_to_effects());
-        let (reports, queue) = reports::new_queue();
-        let term = Arc::new(LeaderTerm {
-            shared: shared.clone(),
-            number,
-            since: shared.clock.begin_term(),
-            began: Instant::now(),
-            registry: WorkerRegistry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
-            ticker: ticker::TickerWaker::default(),
-            drain: Notify::new(),
-            expand: Notify::new(),
-            sweep: Notify::new(),
-            local_tasks: Notify::new(),
-            releaser: releaser::ReleaserWaker::default(),
-            notify: Notify::new(),
-            reports,
-            pollers: polls::Pollers::new(shared.config.connections_max),
-            // Assume at first that the clocks disagree, so that no due task starts until the leader has compared clocks with a majority of
-            // the nodes.
-            clock_apart: AtomicBool::new(true),
-            refusing_work: AtomicBool::new(false),
-            low_disks: Mutex::default(),
-            advanced_lines: Mutex::default(),
-            faulty_workers: Mutex::default(),
-            clocks: Mutex::default(),
-            members: Mutex::default(),
-            replicas: Mutex::default(),
-            state_ahead: AtomicBool::new(false),
-        });
-        tracing::info!(node = %shared.replica.node(), term = number, workers = term.registry.len(), "leading");
-        let mut tasks = JoinSet::new();
-        tasks.spawn(effects::run(term.clone(), effects));
-        tasks.spawn(notify::run(term.clone()));
-        tasks.spawn(monitor_pings::run(term.clone(), signals));
-        tasks.spawn(traces::run(term.clone(), closed));
-        tasks.spawn(ticker::run(term.clone()));
-        tasks.spawn(dispatcher::run(term.clone(), dispatch, queue));
-        tasks.spawn(expander::run(term.clone()));
-        tasks.spawn(releaser::run(term.clone()));
-        tasks.spawn(spool_release::run(term.clone()));
-        tasks.spawn(leases::confirm_heartbeats(term.clone()));
-        tasks.spawn(leases::expire_sessions(term.clone()));
-        tasks.spawn(janitor::run(shared.clone()));
-        tasks.spawn(janitor::limit_calls(term.clone()));
-        tasks.spawn(local_tasks::run(term.clone()));
-        tasks.spawn(sweeper::run(term.clone()));
-        tasks.spawn(minute_tick::run(shared.clone()));
-        tasks.spawn(keys::run(term.clone()));
-        tasks.spawn(refresh::run(term.clone()));
-        tasks.spawn(calendar_sync::run(term.clone()));
-        tasks.spawn(clocks::run(term.clone()));
-        tasks.spawn(disk_guard::run(term.clone()));
-        tasks.spawn(problems::run(term.clone()));
-        tasks.spawn(upgrade::run(term.clone()));
-        tasks.spawn(membership::run(term.clone()));
-        *leadership.term.lock() = Some(term.clone());
-        Self { term, tasks }
-    }
-
-    /// Stops all duties. Each duty is cancelled at an await point, so its last proposal may or may not commit. The next leader sees the
-    /// outcome in the tables.
-    async fn stop(mut self, leadership: &Leadership) {
-        let shared = &leadership.auth.shared;
         *leadership.term.lock() = None;
-        self.tasks.shutdown().await;
-        self.term.registry.close(shared.remote_leader_address().unwrap_or_default());
+        // Each duty is cancelled at an await point, so its last proposal may or may not commit. The next leader sees the outcome in the tables.
+        duties.shutdown().await;
+        term.registry.close(shared.remote_leader_address().unwrap_or_default());
         shared.clock.end_term();
-        tracing::info!(node = %shared.replica.node(), term = self.term.number, "no longer leading");
+        tracing::info!(node = %shared.replica.node(), term = number, "no longer leading");
     }
+}
+
+fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>, JoinSet<()>) {
+    // Subscribe to effects before reading the tables, so that no effect is missed.
+    let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.subscribe_to_effects());
+    let (reports, queue) = reports::new_queue();
+    let term = Arc::new(LeaderTerm {
+        shared: shared.clone(),
+        number,
+        since: shared.clock.begin_term(),
+        began: Instant::now(),
+        registry: WorkerRegistry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
+        ticker: ticker::TickerWaker::default(),
+        drain: Notify::new(),
+        expand: Notify::new(),
+        sweep: Notify::new(),
+        local_tasks: Notify::new(),
+        releaser: releaser::ReleaserWaker::default(),
+        notify: Notify::new(),
+        reports,
+        pollers: polls::Pollers::new(shared.config.connections_max),
+        // Assume at first that the clocks disagree, so that no due task starts until the leader has compared clocks with a majority of
+        // the nodes.
+        clock_apart: AtomicBool::new(true),
+        refusing_work: AtomicBool::new(false),
+        low_disks: Mutex::default(),
+        advanced_lines: Mutex::default(),
+        faulty_workers: Mutex::default(),
+        clocks: Mutex::default(),
+        members: Mutex::default(),
+        replicas: Mutex::default(),
+        state_ahead: AtomicBool::new(false),
+    });
+    tracing::info!(node = %shared.replica.node(), term = number, workers = term.registry.len(), "leading");
+    let mut tasks = JoinSet::new();
+    tasks.spawn(effects::run(term.clone(), effects));
+    tasks.spawn(notify::run(term.clone()));
+    tasks.spawn(monitor_pings::run(term.clone(), signals));
+    tasks.spawn(traces::run(term.clone(), closed));
+    tasks.spawn(ticker::run(term.clone()));
+    tasks.spawn(dispatcher::run(term.clone(), dispatch, queue));
+    tasks.spawn(expander::run(term.clone()));
+    tasks.spawn(releaser::run(term.clone()));
+    tasks.spawn(spool_release::run(term.clone()));
+    tasks.spawn(leases::confirm_heartbeats(term.clone()));
+    tasks.spawn(leases::expire_sessions(term.clone()));
+    tasks.spawn(janitor::run(shared.clone()));
+    tasks.spawn(janitor::limit_calls(term.clone()));
+    tasks.spawn(local_tasks::run(term.clone()));
+    tasks.spawn(sweeper::run(term.clone()));
+    tasks.spawn(minute_tick::run(shared.clone()));
+    tasks.spawn(keys::run(term.clone()));
+    tasks.spawn(refresh::run(term.clone()));
+    tasks.spawn(calendar_sync::run(term.clone()));
+    tasks.spawn(clocks::run(term.clone()));
+    tasks.spawn(disk_guard::run(term.clone()));
+    tasks.spawn(problems::run(term.clone()));
+    tasks.spawn(upgrade::run(term.clone()));
+    tasks.spawn(membership::run(term.clone()));
+    (term, tasks)
 }
 
 /// Proposes one internal command.
