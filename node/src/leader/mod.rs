@@ -18,14 +18,15 @@ pub(crate) use workers::sessions::serve_stream;
 pub(crate) use workers::starts::{find_secret, may_use_secret};
 
 use crate::auth::{Authenticator, reporter};
-use crate::shared::{SharedNodeState, StopOnFault};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use alerts::{monitor_pings, notify, problems, quorum};
 use cluster::{clocks, disk_guard, keys, membership, upgrade};
 use parking_lot::Mutex;
-use sched_core::Timestamp;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::v1::{Node, ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
+use sched_storage::StateView;
 use scheduling::{
     calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, spool_release, sweeper, ticker,
 };
@@ -100,6 +101,22 @@ impl Deref for LeaderTerm {
 }
 
 impl LeaderTerm {
+    /// Reads the current tables on a thread that may block. Returns `None` if `read` panics.
+    async fn plan<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&StateView, &SharedNodeState) -> Result<T, StorageFault> + Send + 'static,
+    ) -> Option<T> {
+        let shared = self.shared.clone();
+        offload(move || read(&shared.replica.view(), &shared).or_stop()).await.ok()
+    }
+
+    /// Proposes the commands together, and returns whether all were applied. Otherwise it logs the message `failure`.
+    async fn try_propose(&self, commands: Vec<Command>, failure: &str) -> bool {
+        let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
+        let error = self.replica.propose_internal(items).await.into_iter().find_map(Result::err);
+        error.inspect(|error| tracing::info!(%error, term = self.number, "{failure}")).is_none()
+    }
+
     /// Tries to make another voter the leader.
     async fn hand_over(&self) {
         if let Err(e) = self.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
@@ -210,7 +227,7 @@ fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>,
     tasks.spawn(spool_release::run(term.clone()));
     tasks.spawn(leases::confirm_heartbeats(term.clone()));
     tasks.spawn(leases::expire_sessions(term.clone()));
-    tasks.spawn(janitor::run(shared.clone()));
+    tasks.spawn(janitor::run(term.clone()));
     tasks.spawn(janitor::limit_calls(term.clone()));
     tasks.spawn(local_tasks::run(term.clone()));
     tasks.spawn(sweeper::run(term.clone()));

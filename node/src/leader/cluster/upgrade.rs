@@ -1,7 +1,7 @@
 //! Raises the cluster's feature level once all members support a higher level. The leader first waits for a day, unless an operator
 //! requests the upgrade earlier. Until the level is raised, every member can be rolled back to the previous release.
 
-use crate::leader::{LeaderTerm, propose_one};
+use crate::leader::LeaderTerm;
 use sched_core::Timestamp;
 use sched_core::command::Command;
 use sched_core::limits::UPGRADE_AFTER_MS;
@@ -25,9 +25,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             continue;
         };
         tracing::info!(level = meta.level, supported, term = term.number, "changing the feature level");
-        if let Err(e) = propose_one(&term, command).await {
-            tracing::info!(error = %e, term = term.number, "feature level not changed, retrying");
-        }
+        term.try_propose(vec![command], "feature level not changed, retrying").await;
     }
 }
 

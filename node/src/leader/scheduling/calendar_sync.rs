@@ -7,7 +7,7 @@
 //! Sources are fetched one at a time, because no fetch is urgent. A source that hangs delays the other sources until it times out.
 //! Namespaces take turns.
 
-use crate::leader::{LeaderTerm, propose_one};
+use crate::leader::LeaderTerm;
 use crate::schedules::calendar_fetch;
 use crate::shared::StopOnFault;
 use crate::shared::shares::{QuotaKey, Shares};
@@ -55,9 +55,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 tracing::info!(namespace, name, warnings, "calendar read with warnings");
             }
             let command = command_after_fetch(due, found.map(|reading| reading.calendar));
-            if let Err(e) = propose_one(&term, command).await {
+            if !term.try_propose(vec![command], "reading of a calendar's source not recorded").await {
                 // The calendar was changed meanwhile, or this node no longer leads.
-                tracing::info!(error = %e, term = term.number, "reading of a calendar's source not recorded");
                 break;
             }
         }

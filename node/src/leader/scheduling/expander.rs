@@ -1,10 +1,8 @@
 //! The expander handles runs that must execute on each matching worker. It selects the workers for each ready parent run, and proposes one
 //! child run per worker ([`sched_core::run::children`]). It also forgets workers that have been absent for a long time.
 
-use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
-use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::leader::{LeaderTerm, RETRY_DELAY};
 use crate::state;
-use futures::future::join_all;
 use sched_core::command::Command;
 use sched_core::limits::ABSENT_WORKER_AGE_MS_MAX;
 use sched_core::run::PARENT_CLASS;
@@ -26,27 +24,17 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
         if forget_at <= Instant::now() {
             forget_at = Instant::now() + FORGET_INTERVAL;
-            let (view, now) = (term.replica.view(), term.clock.now());
-            let planned = offload(move || plan_forgetting(&view, now)).await;
-            propose_all(&term, planned.map(StopOnFault::or_stop).unwrap_or_default()).await;
+            let planned = term.plan(|view, node| plan_forgetting(view, node.clock.now())).await;
+            term.try_propose(planned.unwrap_or_default(), "absent workers not forgotten").await;
         }
-        let view = term.replica.view();
-        let planned = offload(move || plan_expansions(&view)).await;
-        let commands = planned.map(StopOnFault::or_stop).unwrap_or_default();
+        let commands = term.plan(|view, _| plan_expansions(view)).await.unwrap_or_default();
         if commands.is_empty() {
             // Ignore the result, because both a wake-up and a timeout start the next round.
             let _ = timeout_at(forget_at, term.expand.notified()).await;
-        } else if !propose_all(&term, commands).await {
+        } else if !term.try_propose(commands, "runs not expanded, retrying").await {
             sleep(RETRY_DELAY).await;
         }
     }
-}
-
-/// Proposes the commands concurrently, and returns whether all of them were accepted.
-async fn propose_all(shared: &SharedNodeState, commands: Vec<Command>) -> bool {
-    let results = join_all(commands.into_iter().map(|command| propose_one(shared, command))).await;
-    let error = results.into_iter().find_map(Result::err);
-    error.inspect(|e| tracing::info!(error = %e, "command of the expander not applied")).is_none()
 }
 
 fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {

@@ -6,7 +6,6 @@
 //! Calls that need no more attention are also deleted if there are too many, or if disk space is short.
 
 use crate::leader::{LeaderTerm, propose_one};
-use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
@@ -38,34 +37,34 @@ const CALLS_PER_ROUND_MAX: u64 = 100_000;
 const RESULT_KEPT_MS_MIN: i64 = 30_000;
 
 /// Applies the retention rules until the leader's term ends.
-pub(crate) async fn run(shared: Arc<SharedNodeState>) {
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut replies_at = Instant::now();
     loop {
-        let (view, now) = (shared.replica.view(), shared.clock.now());
+        let now = term.clock.now();
         let with_replies = replies_at <= Instant::now();
-        let planned = offload(move || plan_retention_batch(&view, now, with_replies)).await;
+        let planned = term.plan(move |view, _| plan_retention_batch(view, now, with_replies)).await;
         if with_replies {
             replies_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
         }
         // There is no need to log a panic here, because `offload` has already logged it.
-        let Some([expired, oldest]) = planned.ok().and_then(StopOnFault::or_stop) else {
-            shared.clock.tick(IDLE_INTERVAL).await;
+        let Some([expired, oldest]) = planned.flatten() else {
+            term.clock.tick(IDLE_INTERVAL).await;
             continue;
         };
         let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
         // Delete expired stored replies only in some rounds, because each range deletion leaves a tombstone that slows down later reads.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
-        match propose_one(&shared, Command::Retain { expired, oldest, requests_until }).await {
+        match propose_one(&term, Command::Retain { expired, oldest, requests_until }).await {
             Ok(Reply::Count { count, more }) if more || (is_full && count > 0) => {
                 if more {
                     replies_at = Instant::now();
                 }
                 sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
             }
-            Ok(_) => shared.clock.tick(IDLE_INTERVAL).await,
+            Ok(_) => term.clock.tick(IDLE_INTERVAL).await,
             Err(e) => {
                 tracing::info!(error = %e, "retention postponed");
-                shared.clock.tick(IDLE_INTERVAL).await;
+                term.clock.tick(IDLE_INTERVAL).await;
             }
         }
     }
@@ -75,9 +74,8 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
 pub(crate) async fn limit_calls(term: Arc<LeaderTerm>) {
     loop {
         term.clock.tick(CALL_COUNT_INTERVAL).await;
-        let (view, now) = (term.replica.view(), term.clock.now());
         let needs_space = term.disk.stays_tight() || !term.low_disks.lock().is_empty();
-        let planned = offload(move || excess_calls(&view, now, needs_space).or_stop()).await;
+        let planned = term.plan(move |view, node| excess_calls(view, node.clock.now(), needs_space)).await;
         for (task, mut left) in planned.unwrap_or_default() {
             // After an error, the next round finds the remaining calls again.
             while left > 0

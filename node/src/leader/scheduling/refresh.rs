@@ -4,9 +4,8 @@
 //! checks all tasks once. If its data is older, it checks nothing. It still records its version, so that the next leader with newer data
 //! checks again.
 
-use crate::leader::{LeaderTerm, propose_one, propose_until_complete};
+use crate::leader::{LeaderTerm, propose_until_complete};
 use crate::schedules::calendars::CalendarCache;
-use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::StorageFault;
@@ -49,9 +48,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 recompute_run_times(&term, TaskSelection::Zoned).await;
             }
             let command = Command::SetZoneData { version: own.version };
-            if let Err(e) = propose_one(&term, command).await {
-                tracing::info!(error = %e, term = term.number, "time zone data version not recorded, retrying");
-            }
+            term.try_propose(vec![command], "time zone data version not recorded, retrying").await;
         }
         // Recompute run times if a calendar has changed. Also do so at the first check of a term, because the previous leader may not have
         // finished recomputing.
@@ -76,11 +73,10 @@ enum TaskSelection {
 async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
     let mut from = Vec::new();
     loop {
-        let (view, zones) = (term.replica.view(), term.zones.clone());
-        let Ok(page) = offload(move || recompute_page(&view, &zones, which, &from)).await else {
+        let Some((changes, last)) = term.plan(move |view, node| recompute_page(view, &node.zones, which, &from)).await
+        else {
             return;
         };
-        let (changes, last) = page.or_stop();
         for RunTimeChange { id, task, status, next } in changes {
             let name = task.spec.name.clone().unwrap_or_default();
             let command = Command::Update {
@@ -109,11 +105,9 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
 async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
-        let view = term.replica.view();
-        let Ok(page) = offload(move || find_runs_delayed_by_reset(&view, &from)).await else {
+        let Some((runs, last)) = term.plan(move |view, _| find_runs_delayed_by_reset(view, &from)).await else {
             return;
         };
-        let (runs, last) = page.or_stop();
         if !runs.is_empty()
             && let Err(e) = propose_until_complete(term, Command::Due { runs }).await
         {

@@ -4,11 +4,9 @@
 //! The releaser does not poll. Instead, the effects of applied commands tell it which ranges to read in the index of unmet needs. A new
 //! leader reads the whole index once.
 
-use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::leader::{LeaderTerm, RETRY_DELAY};
 use crate::schedules::calendars::CalendarCache;
-use crate::shared::{StopOnFault, offload};
 use crate::state;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use sched_core::command::Command;
 use sched_core::dependencies::needs::{PairingInputs, plan_release};
@@ -55,15 +53,12 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         // scans. Ranges that are added later are handled in the next pass.
         let taken = std::mem::take(&mut *wake.ranges.lock());
         for ranges in Vec::from_iter(taken).chunks(RANGES_PER_ROUND_MAX) {
-            let (view, zones, wanted) = (term.replica.view(), term.zones.clone(), ranges.to_vec());
-            let planned = offload(move || plan_round(&view, &*zones, wanted)).await;
-            if let Ok((commands, rest)) = planned.map(StopOnFault::or_stop) {
-                let results = join_all(commands.into_iter().map(|command| propose_one(&term, command))).await;
-                let Some(error) = results.into_iter().find_map(Result::err) else {
-                    wake.add_ranges(rest);
-                    continue;
-                };
-                tracing::info!(%error, "release not applied, retrying");
+            let wanted = ranges.to_vec();
+            if let Some((commands, rest)) = term.plan(move |view, node| plan_round(view, &*node.zones, wanted)).await
+                && (commands.is_empty() || term.try_propose(commands, "release not applied, retrying").await)
+            {
+                wake.add_ranges(rest);
+                continue;
             }
             wake.add_ranges(ranges.to_vec());
             tokio::time::sleep(RETRY_DELAY).await;

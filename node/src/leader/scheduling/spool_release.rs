@@ -2,9 +2,8 @@
 //! first, and their tasks enter the waiting queue with newly computed run times.
 
 use super::ticker::retry_search_later;
-use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::leader::{LeaderTerm, RETRY_DELAY};
 use crate::schedules::calendars::CalendarCache;
-use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;
 use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
@@ -26,20 +25,12 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         // Wait until a majority of the voters' clocks agree with the leader's time. A run time computed from a wrong clock would stay wrong
         // under the next leader. The wait cannot fail, because the clock outlives this loop.
         let _ = confirmed.wait_for(|yes| *yes).await;
-        let (view, zones, now) = (term.replica.view(), term.zones.clone(), term.clock.now());
         let items =
-            offload(move || plan_spool_release(&view, &zones, now)).await.map(StopOnFault::or_stop).unwrap_or_default();
+            term.plan(|view, node| plan_spool_release(view, &node.zones, node.clock.now())).await.unwrap_or_default();
         if items.is_empty() {
             term.drain.notified().await;
-            continue;
-        }
-        let count = items.len();
-        match propose_one(&term, Command::Drain { items }).await {
-            Ok(_) => tracing::debug!(count, term = term.number, "spool released"),
-            Err(e) => {
-                tracing::info!(error = %e, term = term.number, "spool not released, retrying");
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+        } else if !term.try_propose(vec![Command::Drain { items }], "spool not released, retrying").await {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

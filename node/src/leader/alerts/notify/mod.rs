@@ -29,7 +29,7 @@ use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format};
 use sched_core::alerts::notice::{Event, Notification, Stage};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
-use sched_core::command::{Command, CommandWithOrigin};
+use sched_core::command::Command;
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
 use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
 use sched_core::task::NotifyTarget;
@@ -455,18 +455,14 @@ pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &
 
 /// Deletes the notifications with the given numbers. Returns the numbers of any notifications that remain because the proposal failed or
 /// the limit per round was reached.
-async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<u64> {
+async fn delete_notices(term: &LeaderTerm, mut numbers: Vec<u64>) -> Vec<u64> {
     let rest = numbers.split_off(numbers.len().min(DELETED_PER_ROUND_MAX));
-    let delete = |part: &[u64]| CommandWithOrigin::from_leader(Command::NoticesDone { numbers: part.to_vec() });
-    let items: Vec<CommandWithOrigin> = numbers.chunks(ITEMS_PER_COMMAND_MAX).map(delete).collect();
-    let results = shared.replica.propose_internal(items).await;
-    match results.into_iter().find_map(Result::err) {
-        None => rest,
-        Some(e) => {
-            tracing::info!(error = %e, "notifications not deleted, retrying");
-            numbers.extend(rest);
-            numbers
-        }
+    let delete = |part: &[u64]| Command::NoticesDone { numbers: part.to_vec() };
+    let commands = numbers.chunks(ITEMS_PER_COMMAND_MAX).map(delete).collect();
+    if term.try_propose(commands, "notifications not deleted, retrying").await {
+        rest
+    } else {
+        [numbers, rest].concat()
     }
 }
 

@@ -7,8 +7,8 @@
 
 mod stalls;
 
+use crate::leader::LeaderTerm;
 use crate::leader::cluster::health_snapshot;
-use crate::leader::{LeaderTerm, propose_one};
 use crate::shared::{StopOnFault, offload};
 use crate::{health, state};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
@@ -88,8 +88,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let (commands, next) = round.await.unwrap_or_default();
         observer = next;
         for command in commands {
-            if let Err(e) = propose_one(&term, command).await {
-                tracing::info!(error = %e, term = term.number, "problems not recorded, retrying");
+            if !term.try_propose(vec![command], "problems not recorded, retrying").await {
                 break;
             }
         }
