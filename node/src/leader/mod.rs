@@ -24,7 +24,7 @@ use cluster::{clocks, disk_guard, keys, membership, upgrade};
 use parking_lot::Mutex;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::{StorageFault, Timestamp};
-use sched_proto::v1::{Node, ReplicaState, WorkerFault};
+use sched_proto::v1::{ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
 use sched_storage::StateView;
 use scheduling::{
@@ -86,8 +86,8 @@ pub(crate) struct LeaderTerm {
     pub(crate) faulty_workers: Mutex<BTreeMap<u64, WorkerFault>>,
     /// Latest clock comparison with the other voters.
     pub(crate) clocks: Mutex<Vec<clocks::ClockSkew>>,
-    /// Latest status of the other members, by node id.
-    members: Mutex<BTreeMap<u64, Node>>,
+    /// Versions of the other members' time zone data, by node id.
+    zone_data: Mutex<BTreeMap<u64, String>>,
     /// Latest state of the other members' replicas, by node id.
     replicas: Mutex<BTreeMap<u64, ReplicaState>>,
 }
@@ -210,7 +210,7 @@ fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>,
         advanced_lines: Mutex::default(),
         faulty_workers: Mutex::default(),
         clocks: Mutex::default(),
-        members: Mutex::default(),
+        zone_data: Mutex::default(),
         replicas: Mutex::default(),
         state_ahead: AtomicBool::new(false),
     });

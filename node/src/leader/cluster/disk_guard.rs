@@ -9,7 +9,6 @@ use crate::leader::{LeaderTerm, Leadership};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sched_core::Rejection;
-use sched_proto::v1::WorkerFault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,11 +28,8 @@ const RETRY_AFTER_MS: u64 = 1000;
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut last_hand_over = None;
     loop {
-        let (low, faulty, verdict) = poll_members(&term).await;
-        log_new_faults(&term, &faulty);
-        *term.faulty_workers.lock() = faulty;
+        let verdict = poll_members(&term).await;
         let before = term.refusing_work.swap(verdict == DiskCheckResult::Refuse, Ordering::Relaxed);
-        *term.low_disks.lock() = low;
         match (before, verdict == DiskCheckResult::Refuse) {
             (false, true) => {
                 tracing::error!(term = term.number, "too few voters have free disk space: rejecting new work")
@@ -84,17 +80,9 @@ pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejecti
     ))
 }
 
-/// Logs each new worker fault once.
-fn log_new_faults(term: &LeaderTerm, faulty: &BTreeMap<u64, WorkerFault>) {
-    let known = term.faulty_workers.lock();
-    for (node, WorkerFault { worker, reason }) in faulty.iter().filter(|(node, _)| !known.contains_key(node)) {
-        tracing::error!(node, worker, reason, term = term.number, "worker of a node takes no runs");
-    }
-}
-
 /// Asks the other members for the state of their disks and workers. When deciding whether enough nodes have free disk space, it counts only
 /// voters.
-async fn poll_members(term: &LeaderTerm) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, DiskCheckResult) {
+async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
     let this = term.replica.node();
     let members = term.replica.members();
     let others = members.iter().filter(|member| member.node != this);
@@ -110,24 +98,20 @@ async fn poll_members(term: &LeaderTerm) -> (BTreeSet<u64>, BTreeMap<u64, Worker
         if let Some(replica) = reply.replica {
             term.replicas.lock().insert(reply.node, replica);
         }
-        let itself = reply.nodes.into_iter().find(|node| node.id == reply.node);
-        if let Some(node) = &itself {
-            term.members.lock().insert(node.id, node.clone());
-        }
-        match &itself {
-            _ if !voter => {}
-            Some(node) if node.disk_low => {
-                low.insert(reply.node);
-            }
-            _ => fine += 1,
-        }
-        if let Some(fault) = itself.and_then(|node| node.worker_fault) {
-            faulty.insert(reply.node, fault);
-        }
+        let Some(node) = reply.nodes.into_iter().find(|node| node.id == reply.node) else {
+            fine += usize::from(voter);
+            continue;
+        };
+        term.zone_data.lock().insert(node.id, node.zone_data);
+        low.extend((voter && node.disk_low).then_some(node.id));
+        fine += usize::from(voter && !node.disk_low);
+        faulty.extend(node.worker_fault.map(|fault| (reply.node, fault)));
     }
     let voters = members.iter().filter(|member| member.voter).count();
     let verdict = evaluate_disks(voters, low.len(), fine, own);
-    (low, faulty, verdict)
+    *term.low_disks.lock() = low;
+    *term.faulty_workers.lock() = faulty;
+    verdict
 }
 
 #[derive(PartialEq, Eq, Debug)]

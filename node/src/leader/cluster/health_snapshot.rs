@@ -68,7 +68,7 @@ pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Ve
             disk_low: term.is_some_and(|term| term.low_disks.lock().contains(&id)),
             worker_fault: term.and_then(|term| term.faulty_workers.lock().get(&id).cloned()),
             clock_ahead_ms,
-            zone_data: term.and_then(|term| Some(term.members.lock().get(&id)?.zone_data.clone())),
+            zone_data: term.and_then(|term| term.zone_data.lock().get(&id).cloned()),
         }
     };
     members.into_iter().map(health).collect()
