@@ -65,16 +65,12 @@ pub enum RaftError {
     /// The data folder could not be opened or read.
     #[error(transparent)]
     Storage(#[from] sched_storage::StorageError),
+    /// The replica failed while it started.
+    #[error(transparent)]
+    Fatal(#[from] FatalError),
     /// The data folder is damaged or inconsistent.
-    #[error("{path}: {problem}; {advice}")]
-    Data {
-        /// Folder or file.
-        path: String,
-        /// Problem.
-        problem: String,
-        /// Remedy.
-        advice: String,
-    },
+    #[error("{0}; start this node with an empty data folder and add it to the cluster as a new member")]
+    Data(String),
     /// The cluster bootstrap failed.
     #[error("cluster bootstrap failed: {0}")]
     Bootstrap(String),
@@ -98,6 +94,12 @@ pub enum RaftError {
     /// The replica has stopped.
     #[error("the replica has stopped: {0}")]
     Stopped(String),
+}
+
+impl RaftError {
+    pub(crate) fn stopped(cause: impl ToString) -> Self {
+        Self::Stopped(cause.to_string())
+    }
 }
 
 /// The failure that stopped the replica. The process must exit, as it can no longer serve.

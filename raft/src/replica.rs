@@ -76,7 +76,7 @@ impl Replica {
             Ok::<_, StorageError>(group)
         })
         .await;
-        let group = group.map_err(|e| RaftError::Stopped(e.to_string()))??;
+        let group = group.map_err(RaftError::stopped)??;
         let (core, rounds) = build_core(data, group, options).await?;
         bootstrap::load(&core)?;
         let (network, stop, routes) = (core.options.network.clone(), core.stop.clone(), routes(&core));
@@ -327,9 +327,9 @@ impl Replica {
                 return Ok(self.core.snapshots.newest());
             }
             // Trigger a snapshot in every iteration, because a snapshot that was already in progress may be too old.
-            self.core.raft.trigger().snapshot().await.map_err(|e| RaftError::Stopped(e.to_string()))?;
+            self.core.raft.trigger().snapshot().await.map_err(RaftError::stopped)?;
             while metrics.borrow_and_update().snapshot == before {
-                metrics.changed().await.map_err(|_| shutdown_error())?;
+                metrics.changed().await.map_err(|_| RaftError::stopped("shutdown was requested"))?;
             }
         }
     }
@@ -346,10 +346,9 @@ impl Replica {
     /// # Errors
     /// Fails if the replica has stopped or its database has failed.
     pub async fn reclaim_space(&self, has_room: impl Fn() -> bool + Send + 'static) -> Result<(), RaftError> {
-        let stopped = |e: &dyn std::fmt::Display| RaftError::Stopped(e.to_string());
         let (views, sizes) = (self.core.views.clone(), self.core.log.sizes());
         let used = offload(move || views.modify_tables(|| views.state_store().compact(&has_room))).await;
-        let used = used.map_err(|e| stopped(&e))?.map_err(|e| stopped(&e))?;
+        let used = used.map_err(RaftError::stopped)?.map_err(RaftError::stopped)?;
         let outdated: u64 = self.core.snapshots.newest().map_or(0, |snapshot| {
             let files = snapshot.manifest().files.iter();
             files.filter(|file| file.name.ends_with(".sst") && !used.contains(&file.name)).map(|file| file.size).sum()
@@ -359,7 +358,7 @@ impl Replica {
             let applied = self.core.board.applied().index;
             self.snapshot_now().await?;
             let upto = sizes.first_index_within_bytes(applied, SHORT_LOG_BYTES).saturating_sub(1);
-            self.core.raft.trigger().purge_log(upto.min(applied)).await.map_err(|e| stopped(&e))?;
+            self.core.raft.trigger().purge_log(upto.min(applied)).await.map_err(RaftError::stopped)?;
         }
         Ok(())
     }
@@ -397,10 +396,6 @@ fn routes(core: &Arc<RaftGroup>) -> Routes {
     Routes::new(InterceptedService::new(peer, PeerAuthInterceptor::new(core))).add_service(entrance)
 }
 
-fn shutdown_error() -> RaftError {
-    RaftError::Stopped("shutdown was requested".to_owned())
-}
-
 /// Builds a snapshot if the tables are ahead of the log.
 ///
 /// A leader may apply entries once enough other members have synced them, even if its own copies are not on disk yet. After a power cut,
@@ -426,16 +421,12 @@ async fn build_core(
     let node = identity.node.0;
     let faults = FirstFailureCell::new(node, data.path().display().to_string());
     let board = ApplyPublisher::new();
-    let start_error = |e: &dyn std::fmt::Display| {
-        let fatal = faults.to_fatal_error(e);
-        RaftError::Data { path: fatal.folder, problem: fatal.problem, advice: fatal.advice }
-    };
     let timers = ElectionTimers::from_options(&options);
     let log = Log::new(group.log.clone(), faults.clone(), timers.clone());
     let views = TablesWithSharedView::new(group.state);
     let machine =
         StateMachine::open(views.clone(), group.snapshots.clone(), options.apply, board.clone(), faults.clone());
-    let machine = machine.map_err(|e| start_error(&e))?;
+    let machine = machine.map_err(|e| faults.to_fatal_error(&e))?;
     let peers = Peers::new(node, identity.cluster, options.network.clone());
     let stop = CancellationToken::new();
     let factory = ClientFactory {
@@ -448,7 +439,7 @@ async fn build_core(
     };
     let config = build_openraft_config(&options)?;
     let raft = Raft::new(node, Arc::new(config), factory.clone(), log.clone(), machine);
-    let raft = Runtime::scope(options.seed, raft).await.map_err(|e| start_error(&e))?;
+    let raft = Runtime::scope(options.seed, raft).await.map_err(|e| faults.to_fatal_error(&e))?;
     let (reads, rounds) = ReadQueues::new();
     let bootstrap = match identity.cluster {
         Some(cluster) => BootstrapState::Done { cluster },

@@ -27,13 +27,13 @@ pub(crate) async fn transfer_leadership(core: &RaftGroup, timeout: Duration) -> 
             };
             turn += 1;
             tracing::info!(node = core.node, next, "transferring leadership");
-            core.raft.trigger().transfer_leader(next).await.map_err(|e| RaftError::Stopped(e.to_string()))?;
+            core.raft.trigger().transfer_leader(next).await.map_err(RaftError::stopped)?;
         }
         let own = core.node;
         let gone = roles.wait_for(|role| role.leader.as_ref().is_some_and(|leader| leader.node.0 != own));
         let until = deadline.min(Instant::now() + TRANSFER_ATTEMPT_TIMEOUT);
         if let Ok(gone) = tokio::time::timeout_at(until, gone).await {
-            return gone.map(drop).map_err(|_| RaftError::Stopped("shutdown was requested".to_owned()));
+            return gone.map(drop).map_err(|_| RaftError::stopped("shutdown was requested"));
         }
         if Instant::now() >= deadline {
             return Err(RaftError::Timeout { what: "leadership transfer", after_ms: timeout.as_millis() as u64 });

@@ -100,7 +100,7 @@ async fn from_members(
         for (address, key) in &members {
             match enroll(address, TrustAnchor::Node(*key), itself, "").await {
                 Ok(keys) => return Ok(Some(parse_pem_keys(&keys)?)),
-                Err(error @ EnrollError::Unavailable { .. }) => unavailable = Some(error),
+                Err(error @ EnrollError::Unavailable(_)) => unavailable = Some(error),
                 Err(error) => refused = Some(error),
             }
         }
@@ -124,7 +124,7 @@ async fn from_join_token(config: &Config, token: &Token, itself: &NodeCertificat
         for address in &config.join {
             match enroll(address, trusted, itself, &text).await {
                 Ok(keys) => return Ok(parse_pem_keys(&keys)?),
-                Err(error @ EnrollError::Unavailable { .. }) => log_waiting(round, &error),
+                Err(error @ EnrollError::Unavailable(_)) => log_waiting(round, &error),
                 Err(refused) => return Err(refused.into()),
             }
         }

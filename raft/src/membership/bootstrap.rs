@@ -39,11 +39,8 @@ pub(crate) fn load(core: &RaftGroup) -> Result<(), RaftError> {
     let Some(bytes) = core.data.read_bootstrap_agreement()? else {
         return Ok(());
     };
-    let agreement = BootstrapAgreement::decode(&bytes).map_err(|e| RaftError::Data {
-        path: "FORMATION in the data folder".to_owned(),
-        problem: format!("damaged: {e}"),
-        advice: "start this node with an empty data folder and add it to the cluster as a new member".to_owned(),
-    })?;
+    let agreement = BootstrapAgreement::decode(&bytes)
+        .map_err(|e| RaftError::Data(format!("FORMATION in the data folder: damaged: {e}")))?;
     *core.agreed.lock() = Some(agreement);
     Ok(())
 }
@@ -91,7 +88,10 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     if let Some(cluster) = core.peers.cluster() {
         if !is_initialized(core).await? {
             match current_agreement(core) {
-                Some(agreement) if agreement.begun => return Err(lost_log_error()),
+                Some(agreement) if agreement.begun => {
+                    let problem = "groups/0/log in the data folder: the log is empty, although this node is a member of the cluster";
+                    return Err(RaftError::Data(problem.to_owned()));
+                }
                 Some(agreement) if agreement.cluster_id() == cluster => initialize_once(core, agreement).await?,
                 _ => join::request_membership(core).await?,
             }
@@ -310,14 +310,6 @@ fn check_same_agreement(node: u64, cluster: &[u8; 16], reply: &HelloReply) -> Re
     Err(BootstrapError::Permanent(AGREEMENT_MISMATCH_ADVICE.to_owned()))
 }
 
-fn lost_log_error() -> RaftError {
-    RaftError::Data {
-        path: "groups/0/log in the data folder".to_owned(),
-        problem: "the log is empty, although this node is a member of the cluster".to_owned(),
-        advice: "start this node with an empty data folder and add it to the cluster as a new member".to_owned(),
-    }
-}
-
 /// Writes the first membership to the log, if this node has the lowest id among the members and its log is still empty.
 async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError> {
     if is_initialized(core).await? || !is_initializer(core, &agreement) {
@@ -329,14 +321,14 @@ async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Res
 }
 
 async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
-    core.raft.is_initialized().await.map_err(|e| RaftError::Stopped(e.to_string()))
+    core.raft.is_initialized().await.map_err(RaftError::stopped)
 }
 
 /// Waits until the Raft log contains a membership, and then marks the stored bootstrap agreement as `begun`.
 async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
     let wait = core.raft.wait(None);
     let reached = wait.metrics(|m| m.membership_config.nodes().next().is_some(), "the first membership");
-    reached.await.map_err(|e| RaftError::Stopped(e.to_string()))?;
+    reached.await.map_err(RaftError::stopped)?;
     let agreement = current_agreement(core).unwrap_or_else(|| BootstrapAgreement::new(BTreeMap::new()));
     if agreement.begun {
         return Ok(());

@@ -30,21 +30,11 @@ pub trait KeyHolder: Send + Sync {
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
     /// The cluster rejects this node, or the server is not part of the expected cluster. Retrying will not help.
-    #[error("{address}: {problem}")]
-    Refused {
-        /// Address of the server.
-        address: String,
-        /// Reason for the rejection, and what to do.
-        problem: String,
-    },
+    #[error("{0}")]
+    Refused(String),
     /// The failure is temporary, so a retry may succeed.
-    #[error("{address}: {problem}")]
-    Unavailable {
-        /// Address of the server.
-        address: String,
-        /// What has failed.
-        problem: String,
-    },
+    #[error("{0}")]
+    Unavailable(String),
 }
 
 /// Asks the node at a peer address for the cluster keys, and follows one redirect to the leader. Returns each key's epoch and PEM text.
@@ -60,22 +50,17 @@ pub async fn enroll(
     token: &str,
 ) -> Result<Vec<(u32, String)>, EnrollError> {
     let mut address = address.to_owned();
-    let mut is_redirected = false;
-    loop {
+    for _ in 0..2 {
         match request_keys(&address, trusted, certificate, token).await? {
             Outcome::Keys(ClusterKeys { keys }) => {
                 return Ok(keys.into_iter().map(|key| (key.epoch, key.pem)).collect());
             }
-            Outcome::NotLeader(NotLeader { leader: None }) => {
-                return Err(unavailable_error(&address, "no leader is known there"));
+            Outcome::NotLeader(NotLeader { leader }) => {
+                address = leader.ok_or_else(|| unavailable_error(&address, "no leader is known there"))?.peer_address;
             }
-            Outcome::NotLeader(_) if is_redirected => {
-                return Err(unavailable_error(&address, "the leader is changing"));
-            }
-            Outcome::NotLeader(NotLeader { leader: Some(leader) }) => address = leader.peer_address,
         }
-        is_redirected = true;
     }
+    Err(unavailable_error(&address, "the leader is changing"))
 }
 
 async fn request_keys(
@@ -115,12 +100,11 @@ fn status_to_error(address: &str, status: &Status) -> EnrollError {
 }
 
 fn refused_error(address: &str, problem: String) -> EnrollError {
-    let address = address.to_owned();
-    EnrollError::Refused { address, problem }
+    EnrollError::Refused(format!("{address}: {problem}"))
 }
 
 fn unavailable_error(address: &str, problem: &str) -> EnrollError {
-    EnrollError::Unavailable { address: address.to_owned(), problem: problem.to_owned() }
+    EnrollError::Unavailable(format!("{address}: {problem}"))
 }
 
 /// Returns the innermost cause of a transport error, because the outer messages are generic.
@@ -139,7 +123,7 @@ mod tests {
     #[test]
     fn enrolling_at_client_port_is_refused_with_peer_port_hint() {
         let error = status_to_error("node1:7400", &Status::unimplemented("unknown method"));
-        assert!(matches!(error, EnrollError::Refused { .. }), "{error:?}");
+        assert!(matches!(error, EnrollError::Refused(_)), "{error:?}");
         assert!(error.to_string().contains("--peer-listen"), "{error}");
     }
 }

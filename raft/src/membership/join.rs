@@ -335,7 +335,7 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
     };
     let done = tokio::select! {
         done = tokio::time::timeout(CHANGE_TIMEOUT, change) => done,
-        () = core.stop.cancelled() => return Err(RaftError::Stopped("shutdown was requested".to_owned())),
+        () = core.stop.cancelled() => return Err(RaftError::stopped("shutdown was requested")),
     };
     let done = done.map_err(|_| RaftError::Timeout { what: "membership change", after_ms })?;
     match done? {
@@ -344,7 +344,7 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
             Err(RaftError::NotLeader { leader: core.leader().filter(|leader| leader.node.0 != core.node) })
         }
         Err(CoreError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
-        Err(CoreError::Fatal(error)) => Err(RaftError::Stopped(error.to_string())),
+        Err(CoreError::Fatal(error)) => Err(RaftError::stopped(error)),
     }
 }
 

@@ -218,14 +218,11 @@ async fn join_token_is_valid_for_only_one_node() {
     }
     for (token, expected) in [("token", "already used"), ("", "use a join token")] {
         let refused = enroll(&address, trusted, &second, token).await.unwrap_err();
-        assert!(matches!(&refused, EnrollError::Refused { problem, .. } if problem.contains(expected)), "{refused}");
+        assert!(matches!(&refused, EnrollError::Refused(problem) if problem.contains(expected)), "{refused}");
     }
     let other = TrustAnchor::Cluster(ClusterKey::generate().unwrap().fingerprint());
     let refused = enroll(&address, other, &second, "token").await.unwrap_err();
-    assert!(
-        matches!(&refused, EnrollError::Refused { problem, .. } if problem.contains("does not belong")),
-        "{refused}"
-    );
+    assert!(matches!(&refused, EnrollError::Refused(problem) if problem.contains("does not belong")), "{refused}");
 
     // A member that has lost the cluster key still has its own.
     let key = node_key(follower.dir.path());
