@@ -24,8 +24,6 @@ use std::time::Duration;
 
 /// Pause between two rounds of requests to the initial members.
 const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Number of request rounds between two log messages about members that are still missing.
-const RETRIES_PER_LOG_LINE: u32 = 50;
 /// The member with the lowest id waits for the other members to adopt the cluster id. It checks at most this many times, and sleeps for a
 /// quarter of `MEMBER_QUERY_RETRY_DELAY` between checks.
 const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
@@ -128,7 +126,6 @@ async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], R
 /// formed a cluster without this node, joins it instead. Returns the cluster's id.
 async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
-    let mut round = 0;
     loop {
         let asked = list.iter().map(|address| query_member(core, address));
         let answers = futures::future::join_all(asked).await;
@@ -150,9 +147,7 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
             save(core, agreement.clone())?;
             return create_cluster(core, agreement).await;
         }
-        log_waiting_for_members(core, round, waiting);
-        round += 1;
-        tokio::time::sleep(MEMBER_QUERY_RETRY_DELAY).await;
+        join::wait_for_nodes(core, waiting, "waiting for the initial members", MEMBER_QUERY_RETRY_DELAY).await;
     }
 }
 
@@ -228,7 +223,6 @@ fn check_not_bootstrapped(
 /// Waits until all members have agreed on the same member list, then adopts the cluster id and initializes the log.
 async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<[u8; 16], RaftError> {
     let cluster = agreement.cluster_id();
-    let mut round = 0;
     loop {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
         let answers = others.map(|(node, addresses)| async move {
@@ -256,9 +250,7 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
         if waiting.is_empty() || all_agreed {
             break;
         }
-        log_waiting_for_members(core, round, waiting);
-        round += 1;
-        tokio::time::sleep(MEMBER_QUERY_RETRY_DELAY).await;
+        join::wait_for_nodes(core, waiting, "waiting for the initial members", MEMBER_QUERY_RETRY_DELAY).await;
     }
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
@@ -334,14 +326,6 @@ async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
         return Ok(());
     }
     save(core, BootstrapAgreement { begun: true, ..agreement })
-}
-
-fn log_waiting_for_members(core: &RaftGroup, round: u32, waiting: Vec<String>) {
-    if round.is_multiple_of(RETRIES_PER_LOG_LINE) {
-        tracing::info!(node = core.node, waiting = %waiting.join("; "), "waiting for the initial members");
-    }
-    let new = BootstrapState::Waiting { waiting };
-    core.bootstrap.send_if_modified(|state| std::mem::replace(state, new) != *state);
 }
 
 #[cfg(test)]

@@ -28,8 +28,6 @@ use tonic::{Code, Status};
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two join requests.
 const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// While this node waits to join, it regularly logs the reason. This is the number of rounds of join requests per log line.
-const RETRIES_PER_LOG_LINE: u32 = 10;
 /// Timeout for a membership change. It allows for two quorum rounds, and for a learner to catch up before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one member's reply.
@@ -44,7 +42,6 @@ fn join_addresses(core: &RaftGroup) -> &[String] {
 
 /// Returns the id of the cluster to join. Asks the nodes in the `join` option in turn, until one of them reports a cluster id.
 pub(crate) async fn find_cluster(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
-    let mut round = 0;
     loop {
         let mut waiting = Vec::new();
         for address in &core.options.join {
@@ -56,23 +53,22 @@ pub(crate) async fn find_cluster(core: &RaftGroup) -> Result<[u8; 16], RaftError
                 Err(why) => waiting.push(format!("{address}: {why}")),
             }
         }
-        log_why_not_yet_member(core, round, waiting);
-        round += 1;
-        tokio::time::sleep(JOIN_RETRY_PAUSE).await;
+        wait_for_nodes(core, waiting, "waiting to join the cluster", JOIN_RETRY_PAUSE).await;
     }
 }
 
-/// Says why this node is not a member yet.
-fn log_why_not_yet_member(core: &RaftGroup, round: u32, waiting: Vec<String>) {
-    if round.is_multiple_of(RETRIES_PER_LOG_LINE) {
-        tracing::info!(node = core.node, waiting = %waiting.join("; "), "waiting to join the cluster");
+/// Publishes why this node is not a member yet, and pauses before the next try.
+pub(super) async fn wait_for_nodes(core: &RaftGroup, waiting: Vec<String>, message: &str, pause: Duration) {
+    if core.refusal_log.should_log(core.node) {
+        tracing::info!(node = core.node, waiting = %waiting.join("; "), "{message}");
     }
-    core.bootstrap.send_replace(BootstrapState::Waiting { waiting });
+    let new = BootstrapState::Waiting { waiting };
+    core.bootstrap.send_if_modified(|state| std::mem::replace(state, new) != *state);
+    tokio::time::sleep(pause).await;
 }
 
 /// Sends join requests to the configured members, and to the leader they name, until this node is a member.
 pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError> {
-    let mut round = 0;
     loop {
         let mut waiting = Vec::new();
         for address in join_addresses(core) {
@@ -85,9 +81,7 @@ pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError
                 Err(why) => waiting.push(format!("{address}: {why}")),
             }
         }
-        log_why_not_yet_member(core, round, waiting);
-        round += 1;
-        tokio::time::sleep(JOIN_RETRY_PAUSE).await;
+        wait_for_nodes(core, waiting, "waiting to join the cluster", JOIN_RETRY_PAUSE).await;
     }
 }
 
@@ -138,10 +132,7 @@ async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -
         peer_address: core.options.peer_advertise.clone(),
         was_member: kind == JoinKind::Returning,
     };
-    let reply = tokio::time::timeout(JOIN_TIMEOUT, client.join(request)).await;
-    let reply = reply.map_err(|_| format!("no answer within {} ms", JOIN_TIMEOUT.as_millis()))?;
-    let reply = reply.map_err(|status| describe_status(&status))?;
-    reply.into_inner().outcome.ok_or_else(|| "an empty answer".to_owned())
+    call_within(JOIN_TIMEOUT, client.join(request)).await?.outcome.ok_or_else(|| "an empty answer".to_owned())
 }
 
 /// Handles a join request. Only a leader can add the joining node or update that node's address. The key in `sender` has already been
@@ -352,21 +343,21 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
 /// a different id, or lacks the key that the membership lists for `to`.
 pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
     let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
-    match tokio::time::timeout(HELLO_TIMEOUT, client.hello(HelloRequest { to })).await {
-        Ok(Ok(reply)) => Ok(reply.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            Err("is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned())
-        }
-        Ok(Err(status)) => Err(describe_status(&status)),
-        Err(_) => Err(format!("no answer within {} ms", HELLO_TIMEOUT.as_millis())),
-    }
+    call_within(HELLO_TIMEOUT, client.hello(HelloRequest { to })).await
 }
 
-/// Formats the status of a failed call. The code is omitted for a rejection (`FailedPrecondition`), because its message is
-/// self-explanatory.
-fn describe_status(status: &Status) -> String {
-    match status.code() {
+/// Returns the reply of a call, or says why there is none.
+async fn call_within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, String> {
+    let reply =
+        tokio::time::timeout(limit, call).await.map_err(|_| format!("no answer within {} ms", limit.as_millis()))?;
+    reply.map(tonic::Response::into_inner).map_err(|status| match status.code() {
+        Code::Unimplemented => {
+            "is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned()
+        }
         Code::FailedPrecondition => status.message().to_owned(),
         code => format!("{code}: {}", status.message()),
-    }
+    })
 }
