@@ -74,6 +74,11 @@ pub(crate) struct RaftGroup {
 }
 
 impl RaftGroup {
+    /// Starts a background task, which is dropped when the replica stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
     /// Passes a leader's append requests to openraft, and returns openraft's replies.
     pub(crate) async fn stream_append<S>(&self, appends: S) -> impl Stream<Item = AppendReply> + Send + 'static
     where

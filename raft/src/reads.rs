@@ -25,15 +25,14 @@ const SECOND_ROUND_DELAY: Duration = Duration::from_millis(30);
 impl ReadReceivers {
     /// Starts the tasks that run quorum rounds for the queued reads until the replica stops.
     pub(crate) fn start(self, core: &Arc<RaftGroup>) {
-        core.tasks.spawn(serve_read_index_requests(core.clone(), self.own, true));
-        core.tasks.spawn(serve_read_index_requests(core.clone(), self.peers, false));
+        core.spawn(serve_read_index_requests(core.clone(), self.own, true));
+        core.spawn(serve_read_index_requests(core.clone(), self.peers, false));
     }
 }
 
 /// See [`crate::Replica::read_barrier`].
 pub(crate) async fn read_barrier(core: &RaftGroup) -> Result<(), ProposeError> {
-    let limit = Duration::from_millis(core.options.read_timeout_ms);
-    let waited = tokio::time::timeout(limit, async {
+    within_read_timeout(core, async {
         let Some(index) = wait_for_next_read_index(&core.reads.own).await? else {
             return Ok(());
         };
@@ -51,11 +50,7 @@ pub(crate) async fn read_barrier(core: &RaftGroup) -> Result<(), ProposeError> {
             reached = applied.wait_for(|applied| applied.index >= index) => reached.map(drop).map_err(|_| ProposeError::Stopped),
             never = ask_again => never,
         }
-    });
-    tokio::select! {
-        waited = waited => waited.unwrap_or(Err(ProposeError::NotLeader { leader: None })),
-        () = core.stop.cancelled() => Err(ProposeError::Stopped),
-    }
+    }).await
 }
 
 /// Implements [`crate::Replica::wait_caught_up`] by waiting for both a message from the leader and a read barrier. The barrier alone is not
@@ -70,14 +65,7 @@ pub(crate) async fn catch_up(core: &RaftGroup) {
 /// See [`crate::Replica::confirm_leadership`]. Unlike [`read_barrier`], it does not wait for the tables, and a follower does not ask the
 /// leader.
 pub(crate) async fn confirm_leadership(core: &RaftGroup) -> Result<(), ProposeError> {
-    let limit = Duration::from_millis(core.options.read_timeout_ms);
-    tokio::select! {
-        joined = tokio::time::timeout(limit, wait_for_next_read_index(&core.reads.peers)) => match joined {
-            Ok(answer) => answer.map(drop),
-            Err(_) => Err(ProposeError::NotLeader { leader: None }),
-        },
-        () = core.stop.cancelled() => Err(ProposeError::Stopped),
-    }
+    within_read_timeout(core, read_index_for_peer(core)).await.map(drop)
 }
 
 /// Returns the log index that a peer must have applied before the peer can serve a read that begins now. Only the leader knows this index.
@@ -98,17 +86,10 @@ async fn wait_for_next_read_index(rounds: &mpsc::Sender<Waiter>) -> Result<ReadI
 
 async fn serve_read_index_requests(core: Arc<RaftGroup>, mut waiting: mpsc::Receiver<Waiter>, forward: bool) {
     let mut waiters = Vec::new();
-    loop {
-        tokio::select! {
-            taken = waiting.recv_many(&mut waiters, WAITING_READS_MAX) => if taken == 0 { return },
-            () = core.stop.cancelled() => return,
-        }
+    while waiting.recv_many(&mut waiters, WAITING_READS_MAX).await > 0 {
         // Reads that arrive from now on must wait for the next quorum round, because a round covers only the reads that arrived before the
         // round began.
-        let answer = tokio::select! {
-            answer = obtain_read_index(&core, forward) => answer,
-            () = core.stop.cancelled() => return,
-        };
+        let answer = obtain_read_index(&core, forward).await;
         for waiter in waiters.drain(..) {
             // Ignore a send error, because the reader may have stopped waiting.
             let _ = waiter.send(answer.clone());
@@ -120,9 +101,8 @@ async fn serve_read_index_requests(core: Arc<RaftGroup>, mut waiting: mpsc::Rece
 /// or partitioned leader would block every read on this node until the timeout. Asking again is safe, because the new quorum check, like
 /// the first, begins after the waiting reads arrived.
 async fn obtain_read_index(core: &RaftGroup, forward: bool) -> Result<ReadIndex, ProposeError> {
-    let limit = Duration::from_millis(core.options.read_timeout_ms);
     let mut roles = core.roles.subscribe();
-    let asked = tokio::time::timeout(limit, async {
+    within_read_timeout(core, async {
         loop {
             let role = roles.borrow_and_update().clone();
             tokio::select! {
@@ -132,8 +112,8 @@ async fn obtain_read_index(core: &RaftGroup, forward: bool) -> Result<ReadIndex,
                 },
             }
         }
-    });
-    asked.await.unwrap_or(Err(ProposeError::NotLeader { leader: None }))
+    })
+    .await
 }
 
 async fn request_read_index(core: &RaftGroup, role: &Role, forward: bool) -> Result<ReadIndex, ProposeError> {
@@ -172,4 +152,17 @@ async fn request_read_index_from_leader(core: &RaftGroup, leader: &Leader) -> Re
         }),
         Some(Outcome::NotLeader(NotLeader { leader: None })) | None => Err(unknown()),
     }
+}
+
+/// Waits for `read`, unless the replica stops. After the timeout, no leader counts as known.
+async fn within_read_timeout<T>(
+    core: &RaftGroup,
+    read: impl Future<Output = Result<T, ProposeError>>,
+) -> Result<T, ProposeError> {
+    let read = tokio::time::timeout(Duration::from_millis(core.options.read_timeout_ms), read);
+    core.stop
+        .run_until_cancelled(read)
+        .await
+        .ok_or(ProposeError::Stopped)?
+        .unwrap_or(Err(ProposeError::NotLeader { leader: None }))
 }

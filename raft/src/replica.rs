@@ -83,11 +83,11 @@ impl Replica {
         if !bootstrap::has_lost_log(&core) {
             core.tasks.spawn(async move { network.serve(routes, stop).await });
         }
-        core.tasks.spawn(watching::watch_fatal_error(core.clone()));
+        core.spawn(watching::watch_fatal_error(core.clone()));
         core.tasks.spawn(election::run(core.clone()));
-        core.tasks.spawn(watching::publish_roles(core.clone()));
-        core.tasks.spawn(watching::disconnect_removed_members(core.clone()));
-        core.tasks.spawn(watching::limit_log_size(core.clone()));
+        core.spawn(watching::publish_roles(core.clone()));
+        core.spawn(watching::disconnect_removed_members(core.clone()));
+        core.spawn(watching::limit_log_size(core.clone()));
         core.tasks.spawn(proposer::run(core.clone()));
         rounds.start(&core);
         core.tasks.spawn(bootstrap::run(core.clone()));

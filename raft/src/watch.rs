@@ -50,7 +50,6 @@ pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
             changed = applied.changed(), if role_may_change_on_apply(&metrics, &core) => if changed.is_err() { return },
             // A leader checks periodically whether it still has a quorum, because losing the quorum causes no event.
             () = tokio::time::sleep(election), if metrics.state == ServerState::Leader => {}
-            () = core.stop.cancelled() => return,
         }
     }
 }
@@ -112,9 +111,8 @@ pub(crate) async fn disconnect_removed_members(core: Arc<RaftGroup>) {
     loop {
         let nodes = removed.borrow_and_update().clone();
         nodes.into_iter().for_each(|node| core.options.network.disconnect(node));
-        tokio::select! {
-            changed = removed.changed() => if changed.is_err() { return },
-            () = core.stop.cancelled() => return,
+        if removed.changed().await.is_err() {
+            return;
         }
     }
 }
@@ -123,10 +121,7 @@ pub(crate) async fn disconnect_removed_members(core: Arc<RaftGroup>) {
 pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
     // Wait until the metrics channel closes, which happens when the consensus task ends.
     let mut server = core.raft.server_metrics();
-    tokio::select! {
-        () = async { while server.changed().await.is_ok() {} } => {}
-        () = core.stop.cancelled() => return,
-    }
+    while server.changed().await.is_ok() {}
     let state = core.raft.metrics().borrow_watched().running_state.clone();
     let reported = state.err().map_or_else(|| "its task ended".to_owned(), |error| error.to_string());
     if core.stop.is_cancelled() {
@@ -190,14 +185,10 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
         if due && core.raft.trigger().purge_log(upto.min(snapshot)).await.is_err() {
             return;
         }
-        tokio::select! {
-            () = tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL) => {}
-            () = core.stop.cancelled() => return,
-        }
+        tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL).await;
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
             changed = snapshots.changed() => if changed.is_err() { return },
-            () = core.stop.cancelled() => return,
         }
     }
 }
