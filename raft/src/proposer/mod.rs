@@ -241,38 +241,24 @@ fn answer_callers(
     callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
     outcome: ClientWriteResult<TypeConfig>,
 ) {
-    let replies = match outcome {
-        Ok(response) => response.data.0,
+    let expected: usize = callers.iter().map(|(items, _)| items).sum();
+    let reason = match outcome {
+        Ok(response) if response.data.0.len() == expected => {
+            let mut replies = response.data.0.into_iter().map(|reply| reply.map_err(ProposeError::from));
+            for (items, reply) in callers {
+                // The caller may have stopped waiting.
+                let _ = reply.send(replies.by_ref().take(items).collect());
+            }
+            return;
+        }
+        // This should not happen, because `apply` returns one reply per command. No caller must get a reply meant for another caller.
+        Ok(_) => "the answer was lost",
         Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)) => {
             return refuse_callers(callers, &core.not_leader_error());
         }
-        Err(ClientWriteError::LogEntryDiscarded(_)) => {
-            return answer_with_unknown_outcome(core, callers, "the leader changed while the command was in flight");
-        }
-        Err(ClientWriteError::ChangeMembershipError(_)) => {
-            return answer_with_unknown_outcome(core, callers, "the replica stopped while the command was in flight");
-        }
+        Err(ClientWriteError::LogEntryDiscarded(_)) => "the leader changed while the command was in flight",
+        Err(ClientWriteError::ChangeMembershipError(_)) => "the replica stopped while the command was in flight",
     };
-    let expected: usize = callers.iter().map(|(items, _)| items).sum();
-    if replies.len() != expected {
-        // This should not happen, because `apply` returns one reply per command. Report an unknown outcome, so that no caller gets a reply
-        // meant for another caller.
-        return answer_with_unknown_outcome(core, callers, "the answer was lost");
-    }
-    let mut replies = replies.into_iter();
-    for (items, reply) in callers {
-        let answers = replies.by_ref().take(items).map(|reply| reply.map_err(ProposeError::from));
-        // Ignore a send error, because the caller may have stopped waiting.
-        let _ = reply.send(answers.collect());
-    }
-}
-
-fn answer_with_unknown_outcome(
-    core: &RaftGroup,
-    callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
-    reason: &str,
-) {
-    let error = ProposeError::Unknown { reason: reason.to_owned() };
-    core.board.counters.lock().unknown += callers.iter().map(|(items, _)| items).sum::<usize>() as u64;
-    refuse_callers(callers, &error);
+    core.board.counters.lock().unknown += expected as u64;
+    refuse_callers(callers, &ProposeError::Unknown { reason: reason.to_owned() });
 }
