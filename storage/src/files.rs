@@ -127,17 +127,9 @@ impl ScratchDir {
         &self.path
     }
 
-    /// Moves the folder to its final path.
-    pub(crate) fn keep_as(mut self, to: &Path) -> Result<()> {
-        rename(&self.path, to)?;
-        self.kept = true;
-        Ok(())
-    }
-
     /// Keeps the folder at its current path.
-    pub(crate) fn keep(mut self) -> PathBuf {
+    pub(crate) fn keep(mut self) {
         self.kept = true;
-        std::mem::take(&mut self.path)
     }
 }
 

@@ -4,16 +4,6 @@ use super::{Log, LogState};
 use crate::error::Result;
 use bytes::Bytes;
 
-/// Result of reading from memory.
-enum MemoryReadResult {
-    /// The read has reached the end of the range or the byte limit.
-    Done,
-    /// Entries before this index are only on disk.
-    Disk(u64),
-    /// The read must restart, because entries were removed while it was in progress.
-    Again,
-}
-
 /// A read in progress.
 pub(super) struct RangeRead {
     /// The next index to read.
@@ -41,44 +31,36 @@ impl RangeRead {
         true
     }
 
-    fn read_from_memory(&mut self, state: &LogState) -> MemoryReadResult {
-        if state.removals != self.removals {
-            return MemoryReadResult::Again;
-        }
+    /// Adds the entries that are in memory. If the next entry is only on disk, returns the index before which the disk must be read.
+    fn read_from_memory(&mut self, state: &LogState) -> Option<u64> {
         while self.at < self.to {
-            let Some(bytes) = state.tail.get(self.at) else {
-                return MemoryReadResult::Disk(state.tail.first_index().min(self.to));
-            };
+            let Some(bytes) = state.tail.get(self.at) else { return Some(state.tail.first_index().min(self.to)) };
             if !self.try_push(bytes.clone()) {
                 break;
             }
         }
-        MemoryReadResult::Done
+        None
     }
 }
 
 impl Log {
     /// See [`crate::LogStore::read`].
     pub(super) fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
-        let mut read = RangeRead::start(&self.state.lock(), from, to, max_bytes);
-        loop {
-            let step = read.read_from_memory(&self.state.lock());
-            match step {
-                MemoryReadResult::Done => return Ok(read.found),
-                MemoryReadResult::Again => read = RangeRead::start(&self.state.lock(), from, to, max_bytes),
-                MemoryReadResult::Disk(before) => {
-                    let missing = self.disk.read(&mut read, before)?;
-                    let state = self.state.lock();
-                    if state.removals != read.removals {
-                        // Restart the read, because entries were removed meanwhile and the result may contain some of them.
-                        read = RangeRead::start(&state, from, to, max_bytes);
-                    } else if let Some(index) = missing {
-                        return Err(self.disk.damaged_error(format!("log entry {index} is missing")));
-                    } else if read.at < before {
-                        return Ok(read.found);
-                    }
-                }
+        let mut state = self.state.lock();
+        let mut read = RangeRead::start(&state, from, to, max_bytes);
+        while let Some(before) = read.read_from_memory(&state) {
+            drop(state);
+            let missing = self.disk.read(&mut read, before)?;
+            state = self.state.lock();
+            if state.removals != read.removals {
+                // Entries were truncated or purged meanwhile, so those that were read may be outdated.
+                read = RangeRead::start(&state, from, to, max_bytes);
+            } else if let Some(index) = missing {
+                return Err(self.disk.damaged_error(format!("log entry {index} is missing")));
+            } else if read.at < before {
+                break;
             }
         }
+        Ok(read.found)
     }
 }

@@ -71,7 +71,7 @@ impl StoredSnapshots {
     pub(super) fn store(&self, files: ScratchDir, manifest: Manifest) -> Result<Arc<StoredSnapshot>> {
         files::replace_file_atomically(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
         let folder = self.folder().join(&manifest.id);
-        files.keep_as(&folder)?;
+        files::rename(files.path(), &folder)?;
         let stored = Arc::new(StoredSnapshot::new(&self.context, folder, manifest));
         let mut list = self.list.lock();
         list.push(Arc::clone(&stored));
