@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use sched_core::ids::NodeId;
 use sched_core::tables::codec::{self, DecodeError, Kind};
 use sched_core::text::hex;
-use sched_ownership::AccessError;
 use std::fs::{OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -230,10 +229,8 @@ impl Storage for DataDir {
 /// Makes a data folder accessible only to its owner. Skips the files that belong to runs.
 fn restrict_to_owner(path: &Path) -> Result<()> {
     let files_of_runs = WORKER_SUBFOLDERS.map(|name| path.join(WORKER_FOLDER).join(name));
-    sched_ownership::restrict_to_owner(path, &files_of_runs).map_err(|e| match e {
-        AccessError::Io { path, action, source } => StorageError::io(&path, action, source),
-        AccessError::Foreign { path, problem } => StorageError::precondition_violated(&path, problem),
-    })
+    sched_ownership::restrict_to_owner(path, &files_of_runs)
+        .map_err(|e| StorageError::precondition_violated(&e.path, e.problem))
 }
 
 fn lock(path: &Path) -> Result<Lock> {

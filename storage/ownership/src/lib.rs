@@ -21,31 +21,18 @@ const LOST_AND_FOUND: &str = "lost+found";
 
 /// Why a folder cannot be made private.
 #[derive(Debug, thiserror::Error)]
-pub enum AccessError {
-    /// An operating system call failed.
-    #[error("{path}: {action}: {source}", path = path.display())]
-    Io {
-        /// File or folder.
-        path: PathBuf,
-        /// The attempted operation.
-        action: &'static str,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// A file belongs to another user or is a symbolic link.
-    #[error("{path}: {problem}", path = path.display())]
-    Foreign {
-        /// File or folder.
-        path: PathBuf,
-        /// Explanation and remedy.
-        problem: String,
-    },
+#[error("{path}: {problem}")]
+pub struct AccessError {
+    /// File or folder.
+    pub path: PathBuf,
+    /// What is wrong with it.
+    pub problem: String,
 }
 
 type Result<T> = std::result::Result<T, AccessError>;
 
 fn io_error<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) -> AccessError + 'a {
-    move |source| AccessError::Io { path: path.to_owned(), action, source }
+    move |source| AccessError { path: path.to_owned(), problem: format!("{action}: {source}") }
 }
 
 /// Makes a data folder and its contents accessible only to the owner. `exempt` lists the subfolders in which runs keep their files. The
@@ -100,7 +87,7 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
 }
 
 fn foreign_file_error(path: &Path, problem: impl Into<String>) -> AccessError {
-    AccessError::Foreign { path: path.to_owned(), problem: problem.into() }
+    AccessError { path: path.to_owned(), problem: problem.into() }
 }
 
 fn is_owned_by_current_user(meta: &Metadata) -> bool {
