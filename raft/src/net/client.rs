@@ -261,8 +261,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         let (mut peer, route) = self.peer_and_route()?;
         self.shared.pace.spares.suspend();
         let wire = wire::encode_transfer_request(route, &request);
-        let call =
-            async { wire::decode_transfer_reply(peer.control.transfer_leader(wire).await?.into_inner(), &request) };
+        let call = async { peer.control.transfer_leader(wire).await.map(|_| Ok(())) };
         // Double the timeout, because the receiver may wait up to one election timeout for missing log entries before it replies.
         self.call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl() * 2, call).await
     }

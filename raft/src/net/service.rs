@@ -196,7 +196,8 @@ impl peer::peer_server::Peer for Service {
             .handle_transfer_leader(wire::decode_transfer_request(&request)?)
             .await
             .map_err(|e| fatal_status(&e))?;
-        Ok(Response::new(wire::encode_transfer_reply(&result)))
+        result.map_err(|refusal| Status::aborted(refusal.to_string()))?;
+        Ok(Response::new(TransferLeaderReply {}))
     }
 
     async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<SnapshotReply>, Status> {

@@ -3,9 +3,7 @@
 use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
 use crate::types::{LogId, TypeConfig, Vote, log_id, log_id_term};
 use openraft::errors::{NetworkError, RPCError, Unreachable};
-use openraft::raft::{
-    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse};
 use sched_proto::peer;
 use sched_trust::KeyHash;
 use tonic::{Code, Status};
@@ -17,7 +15,6 @@ const _: () = assert!(ENTRY_RECORD_BYTES_MAX + 1024 * 1024 < super::MESSAGE_BYTE
 const APPEND_ENTRIES_MAX: usize = 4096;
 
 pub(crate) type StreamAppendResult = Result<Option<LogId>, AppendError<TypeConfig>>;
-pub(crate) type TransferLeaderResult = Result<(), TransferLeaderError<TypeConfig>>;
 
 /// Returns the public key hash of the node that sent `reply`.
 pub(crate) fn decode_key_hash(reply: &peer::HelloReply) -> Option<KeyHash> {
@@ -34,10 +31,6 @@ pub(crate) fn encode_log_id(id: &LogId) -> peer::Position {
 
 pub(crate) fn decode_log_id(position: &peer::Position) -> LogId {
     log_id(position.term, position.index)
-}
-
-pub(crate) fn encode_accepted_log_id(last: Option<&LogId>) -> peer::Accepted {
-    peer::Accepted { last: last.map(encode_log_id) }
 }
 
 pub(crate) fn encode_ballot(vote: &Vote) -> peer::Ballot {
@@ -97,7 +90,7 @@ pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<Appe
 pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendReply {
     use peer::append_reply::Outcome;
     let outcome = match result {
-        Ok(last) => Outcome::Accepted(encode_accepted_log_id(last.as_ref())),
+        Ok(last) => Outcome::Accepted(peer::Accepted { last: last.as_ref().map(encode_log_id) }),
         Err(AppendError::Conflict { log_id, .. }) => Outcome::Conflict(encode_log_id(log_id)),
         Err(AppendError::HigherVote(vote)) => Outcome::Higher(encode_ballot(vote)),
     };
@@ -176,36 +169,6 @@ pub(crate) fn decode_transfer_request(
 ) -> Result<TransferLeaderRequest<TypeConfig>, Status> {
     let from = decode_ballot(request.from.as_ref())?;
     Ok(TransferLeaderRequest::new(from, request.to, request.last.as_ref().map(decode_log_id)))
-}
-
-pub(crate) fn encode_transfer_reply(result: &TransferLeaderResult) -> peer::TransferLeaderReply {
-    use peer::transfer_leader_reply::Outcome;
-    let outcome = match result {
-        Ok(()) => Outcome::Accepted(encode_accepted_log_id(None)),
-        Err(TransferLeaderError::VoteChanged { actual, .. }) => Outcome::Changed(encode_ballot(actual)),
-        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
-            Outcome::Behind(encode_accepted_log_id(actual.as_ref()))
-        }
-    };
-    peer::TransferLeaderReply { outcome: Some(outcome) }
-}
-
-pub(crate) fn decode_transfer_reply(
-    reply: peer::TransferLeaderReply,
-    request: &TransferLeaderRequest<TypeConfig>,
-) -> Result<TransferLeaderResult, Status> {
-    use peer::transfer_leader_reply::Outcome;
-    Ok(match reply.outcome.ok_or_else(|| missing_field_error("outcome"))? {
-        Outcome::Accepted(_) => Ok(()),
-        Outcome::Changed(actual) => {
-            let expected = *request.from_leader();
-            Err(TransferLeaderError::VoteChanged { expected, actual: decode_ballot(Some(&actual))? })
-        }
-        Outcome::Behind(peer::Accepted { last }) => {
-            let expected = request.last_log_id().copied();
-            Err(TransferLeaderError::LogNotFlushed { expected, actual: last.as_ref().map(decode_log_id) })
-        }
-    })
 }
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
