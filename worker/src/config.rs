@@ -255,7 +255,9 @@ mod tests {
 
     #[test]
     fn log_filter_with_unknown_level_is_refused() {
-        for (filter, is_valid) in [("warning", false), ("WARN", true), ("info,schednode=debug", true)] {
+        for (filter, is_valid) in
+            [("warning", false), ("warning,x=debug", false), ("WARN", true), ("info,schednode=debug", true)]
+        {
             assert_eq!(check_log_filter(filter.to_owned()).is_ok(), is_valid, "{filter}");
         }
     }

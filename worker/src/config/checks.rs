@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use tracing_subscriber::filter::{LevelFilter, Targets};
 
 /// Default number of slots (concurrent runs). It is high because most tasks spend their time waiting rather than using the CPU.
 pub const SLOTS_DEFAULT: u32 = 64;
@@ -233,11 +234,11 @@ pub fn check_nonzero(setting: &'static str, value: u32) -> Result<u32, ConfigErr
 /// # Errors
 /// Fails if the value is not a list of levels and targets.
 pub fn check_log_filter(value: String) -> Result<String, ConfigError> {
-    // `Targets` reads an unknown word, such as `warning`, as the only target to log.
-    if !value.contains(['=', ',']) && value.parse::<tracing_subscriber::filter::LevelFilter>().is_err() {
+    // `Targets` reads an unknown word, such as `warning`, as a target, and then logs no other target.
+    if value.split(',').any(|part| !part.contains('=') && part.parse::<LevelFilter>().is_err()) {
         return Err(invalid_setting("log", &value, "expected error, warn, info, debug, trace, or target=level"));
     }
-    match value.parse::<tracing_subscriber::filter::Targets>() {
+    match value.parse::<Targets>() {
         Ok(_) => Ok(value),
         Err(e) => Err(invalid_setting(
             "log",
