@@ -31,7 +31,7 @@ impl WrittenOffsets {
 
 /// Receives chunks from `read` and writes them to `output`, until `read` completes. Reading and writing are separate futures, so that the
 /// read can be cancelled without cancelling a write. After a cancelled write, it would be unknown how much of the chunk had reached the
-/// output.
+/// output. An empty chunk [ends a replay](OutputWriter::end_replay).
 pub(super) async fn copy_log<F: Future>(
     output: &mut OutputWriter,
     read: impl FnOnce(Sender<Vec<u8>>) -> F,
@@ -40,6 +40,9 @@ pub(super) async fn copy_log<F: Future>(
     let reading = read(sender);
     let writing = async {
         while let Some(part) = parts.recv().await {
+            if part.is_empty() {
+                output.end_replay();
+            }
             output.write(&part).await;
         }
     };

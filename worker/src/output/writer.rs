@@ -89,6 +89,10 @@ impl OutputWriter {
         }
     }
 
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.is_replaying
+    }
+
     /// Call this when an attempt's earlier output has been copied again after a worker restart. The copied lines get no timestamps, but
     /// lines written after this call do.
     pub(crate) fn end_replay(&mut self) {

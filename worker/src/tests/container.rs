@@ -148,6 +148,25 @@ async fn a_container_is_found_again_after_a_restart() {
 }
 
 #[tokio::test]
+async fn new_output_of_adopted_container_has_timestamps() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = FakeEngine::start(folder.path(), false);
+    let bench = RunnerHarness::with_engine(&engine.socket);
+    let first = bench.spawn(attempt(), StopRequester::new());
+    engine.wait_for_follower().await;
+    first.abort();
+    first.await.unwrap_err();
+    let adopted = bench.spawn(attempt(), StopRequester::new());
+    engine.wait_for_follower().await;
+    engine.end_container();
+    adopted.await.unwrap();
+    let chunk = bench.runner.output.read(attempt().run, 1, 0, 0, Duration::ZERO).await.unwrap();
+    assert_eq!(&chunk.data[..], b"out\nerr\n");
+    let times = Vec::from_iter(chunk.times.iter().map(|time| (time.offset, time.unix_ms.is_some())));
+    assert_eq!(times, [(0, false), (4, true)], "only the time of the earlier line is unknown");
+}
+
+#[tokio::test]
 async fn adopted_container_cancelled_without_engine_is_reported_lost() {
     let folder = tempfile::tempdir().unwrap();
     let bench = RunnerHarness::with_engine(&folder.path().join("missing.sock"));

@@ -31,6 +31,7 @@ pub(crate) struct FakeEngine {
 struct Shared {
     state: Mutex<State>,
     started: Notify,
+    followed: Notify,
     /// Whether the container has ended.
     ended: watch::Sender<bool>,
 }
@@ -40,8 +41,12 @@ impl FakeEngine {
     pub(crate) fn start(folder: &Path, ends: bool) -> Self {
         let socket = folder.join("engine.sock");
         let listener = UnixListener::bind(&socket).unwrap();
-        let shared =
-            Arc::new(Shared { state: Mutex::default(), started: Notify::new(), ended: watch::Sender::new(ends) });
+        let shared = Arc::new(Shared {
+            state: Mutex::default(),
+            started: Notify::new(),
+            followed: Notify::new(),
+            ended: watch::Sender::new(ends),
+        });
         let served = shared.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -58,6 +63,11 @@ impl FakeEngine {
     /// Waits until the container is started.
     pub(crate) async fn wait_for_start(&self) {
         self.shared.started.notified().await;
+    }
+
+    /// Waits until a client follows the container's log.
+    pub(crate) async fn wait_for_follower(&self) {
+        self.shared.followed.notified().await;
     }
 
     pub(crate) fn end_container(&self) {
@@ -81,6 +91,9 @@ async fn serve(mut stream: UnixStream, shared: Arc<Shared>) {
         return;
     };
     let line = head.lines().next().unwrap();
+    if line.contains("follow=true") {
+        shared.followed.notify_one();
+    }
     if line.contains("/wait") || line.contains("follow=true") {
         // The sender is ours, so this cannot fail.
         let _ = shared.ended.subscribe().wait_for(|ended| *ended).await;
@@ -123,7 +136,8 @@ fn answer(line: &str, body: &[u8], shared: &Shared) -> (u16, Vec<u8>) {
             (204, Vec::new())
         }
         ("POST", _) => text(200, json!({ "StatusCode": EXIT_CODE })),
-        // One frame of the standard output, and one of the errors.
+        // One frame of the standard output, and at the end one of the errors.
+        _ if path.contains("/logs") && !*shared.ended.borrow() => (200, b"\x01\0\0\0\0\0\0\x04out\n".to_vec()),
         _ if path.contains("/logs") => (200, b"\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n".to_vec()),
         (_, Some(container)) => {
             let (status, at) = match (state.starts, *shared.ended.borrow()) {

@@ -33,7 +33,13 @@ impl ContainerLogCopier {
         output: &mut OutputWriter,
         end: impl Future<Output = T>,
     ) -> T {
+        let is_replaying = output.is_replaying();
         copy_log_until(output, end, |parts| async move {
+            // A followed log does not show where the output from before the adoption ends.
+            if is_replaying {
+                self.read(docker, id, false, &parts).await;
+                let _ = parts.send(Vec::new()).await;
+            }
             loop {
                 self.read(docker, id, true, &parts).await;
                 sleep(RECONNECT_INTERVAL).await;
