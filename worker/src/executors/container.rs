@@ -11,6 +11,7 @@ mod registry;
 mod watch;
 
 use super::command::{outcome_from_exit_code, run_identity_env_vars, trace_variable};
+use super::written::copy_log;
 use super::{Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
@@ -24,7 +25,6 @@ use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
 use engine::{ContainerInfo, Engine, EngineError, State};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use log::ContainerLogCopier;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::text::hex;
 use sched_proto::action::{ContainerAction, PullPolicy, Volume};
@@ -248,22 +248,27 @@ impl ContainerExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let mut log = ContainerLogCopier::default();
-        let attended = if state == State::Running {
-            if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
-                tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
-            }
-            let attending = self.wait_for_exit(engine, job, &id, stop);
-            log.follow(&engine.docker, &id, output, attending).await
-        } else {
-            Ok((Some(state), false))
-        };
-        let (state, told) = match attended {
+        let is_replaying = output.is_replaying();
+        let attended = copy_log(output, |mut copier| async move {
+            let attended = if state == State::Running {
+                if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
+                    tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
+                }
+                tokio::select! {
+                    attended = self.wait_for_exit(engine, job, &id, stop) => attended?,
+                    never = log::follow(&engine.docker, &id, is_replaying, &mut copier) => never,
+                }
+            } else {
+                (Some(state), false)
+            };
+            log::read(&engine.docker, &id, false, &mut copier).await;
+            Ok::<_, Outcome>(attended)
+        });
+        let (state, told) = match attended.await {
             Ok(attended) => attended,
             // The container may still be running, so do not release its supervisor.
             Err(outcome) => return outcome,
         };
-        log.copy_remaining(&engine.docker, &id, output).await;
         if let Some(watch) = watch {
             watch.release().await;
         }

@@ -10,13 +10,12 @@ mod log;
 mod pod;
 mod template;
 
+use super::written::LogCopier;
 use super::{Outcome, format_timeout, wait_for_cluster_id};
 use crate::config::OwnerRules;
-use crate::output::OutputWriter;
 use crate::stop::{StopCause, StopSignal, StopUrgency};
 use crate::wire::Job;
 use api::{Api, ApiError};
-use log::PodLogCopier;
 use pod::WaitReason;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId};
@@ -78,7 +77,7 @@ impl KubernetesExecutor {
         job: &Job,
         action: &KubernetesAction,
         stop: &mut StopSignal,
-        output: &mut OutputWriter,
+        mut copier: LogCopier,
     ) -> Outcome {
         let template: Value = serde_json::from_slice(&action.job).unwrap_or_default();
         let begun = tokio::select! {
@@ -89,14 +88,11 @@ impl KubernetesExecutor {
             Ok(begun) => begun,
             Err(outcome) => return outcome,
         };
-        let mut log = PodLogCopier::default();
-        let end = async {
-            tokio::select! {
-                ended = self.wait_for_job_end(&api, &name, job) => Some(ended),
-                () = stop.wait_for_urgency(StopUrgency::Terminate) => None,
-            }
+        let followed = tokio::select! {
+            ended = self.wait_for_job_end(&api, &name, job) => Some(ended),
+            () = stop.wait_for_urgency(StopUrgency::Terminate) => None,
+            never = log::follow(&api, &name, &mut copier) => never,
         };
-        let followed = log.follow(&api, &name, output, end).await;
         self.waits.send_if_modified(|waits| waits.remove(&job.token).is_some());
         let ended = match followed {
             None => return self.handle_stop(job, &template, stop).await,
@@ -107,7 +103,7 @@ impl KubernetesExecutor {
         };
         let pod = last_pod(&api, &name).await;
         if pod.is_object() {
-            log.copy_remaining(&api, &pod, output).await;
+            log::copy_remaining(&api, &pod, &mut copier).await;
         }
         outcome_from_job_end(&ended, &pod, job)
     }

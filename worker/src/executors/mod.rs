@@ -168,7 +168,9 @@ impl Executor for Executors {
             Action::Sample(action) => sample::run(action, stop).boxed(),
             Action::Mail(_) => self.mail.run(job, stop, output).boxed(),
             Action::Container(action) => self.container.run(job, action, stop, output).boxed(),
-            Action::Kubernetes(action) => self.kubernetes.run(job, action, stop, output).boxed(),
+            Action::Kubernetes(action) => {
+                written::copy_log(output, move |copier| self.kubernetes.run(job, action, stop, copier)).boxed()
+            }
             Action::Worker(_) => match &self.node {
                 Some(node) => node.0.execute(job, stop, output),
                 None => {

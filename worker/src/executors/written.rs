@@ -4,81 +4,75 @@
 use crate::output::OutputWriter;
 use tokio::sync::mpsc::{self, Sender};
 
-/// Number of output streams: stdout and stderr.
-pub(super) const OUTPUT_STREAM_COUNT: usize = 2;
+/// Takes the chunks of a log.
+pub(super) struct LogCopier {
+    /// Number of bytes already copied to the attempt's output, for stdout and for stderr.
+    written: [usize; 2],
+    /// Number of bytes read in the current pass over the log.
+    seen: [usize; 2],
+    /// `None` ends the replay.
+    parts: Sender<Option<Vec<u8>>>,
+}
 
-/// Number of bytes already copied to the attempt's output, for stdout and for stderr.
-#[derive(Default)]
-pub(super) struct WrittenOffsets([u64; OUTPUT_STREAM_COUNT]);
+impl LogCopier {
+    /// Begins another pass over the log. If the start of the log was deleted since the previous pass, some new bytes are wrongly skipped.
+    pub(super) fn rewind(&mut self) {
+        self.seen = [0; 2];
+    }
 
-impl WrittenOffsets {
-    /// Returns the bytes in `part` that have not been copied to the output yet. `seen` counts, for each stream, the bytes read so far in
-    /// the current pass over the log. If the start of the log was deleted since the previous pass, some new bytes are wrongly skipped.
-    pub(super) fn skip_written<'a>(
-        &mut self,
-        stream: usize,
-        seen: &mut [u64; OUTPUT_STREAM_COUNT],
-        part: &'a [u8],
-    ) -> &'a [u8] {
-        let known = self.0[stream].saturating_sub(seen[stream]);
-        let known = usize::try_from(known).unwrap_or(usize::MAX).min(part.len());
-        let new = &part[known..];
-        seen[stream] += part.len() as u64;
-        self.0[stream] += new.len() as u64;
-        new
+    /// Copies the bytes in `part` that have not been copied yet. Cancel-safe.
+    pub(super) async fn push(&mut self, stream: usize, part: &[u8]) {
+        let new = part.get(self.written[stream] - self.seen[stream]..).unwrap_or_default();
+        if !new.is_empty() {
+            let _ = self.parts.send(Some(new.to_vec())).await;
+        }
+        self.seen[stream] += part.len();
+        self.written[stream] += new.len();
+    }
+
+    /// Calls [`OutputWriter::end_replay`] once the earlier chunks are written.
+    pub(super) async fn end_replay(&self) {
+        let _ = self.parts.send(None).await;
     }
 }
 
 /// Receives chunks from `read` and writes them to `output`, until `read` completes. Reading and writing are separate futures, so that the
 /// read can be cancelled without cancelling a write. After a cancelled write, it would be unknown how much of the chunk had reached the
-/// output. An empty chunk [ends a replay](OutputWriter::end_replay).
-pub(super) async fn copy_log<F: Future>(
-    output: &mut OutputWriter,
-    read: impl FnOnce(Sender<Vec<u8>>) -> F,
-) -> F::Output {
+/// output.
+pub(super) async fn copy_log<F: Future>(output: &mut OutputWriter, read: impl FnOnce(LogCopier) -> F) -> F::Output {
     let (sender, mut parts) = mpsc::channel(1);
-    let reading = read(sender);
+    let reading = read(LogCopier { written: [0; 2], seen: [0; 2], parts: sender });
     let writing = async {
         while let Some(part) = parts.recv().await {
-            if part.is_empty() {
-                output.end_replay();
+            match part {
+                Some(part) => output.write(&part).await,
+                None => output.end_replay(),
             }
-            output.write(&part).await;
         }
     };
     tokio::join!(reading, writing).0
-}
-
-/// Like [`copy_log`], for a reader that never ends. Cancels the reader when `end` completes, and returns the result of `end`.
-pub(super) async fn copy_log_until<T, F: Future<Output = T>>(
-    output: &mut OutputWriter,
-    end: impl Future<Output = T>,
-    follow: impl FnOnce(Sender<Vec<u8>>) -> F,
-) -> T {
-    copy_log(output, |parts| async move {
-        tokio::select! {
-            ended = end => ended,
-            never = follow(parts) => never,
-        }
-    })
-    .await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn each_byte_of_each_stream_is_written_once() {
-        let mut written = WrittenOffsets::default();
-        let mut read = |parts: &[(usize, &str)]| {
-            let mut seen = [0; OUTPUT_STREAM_COUNT];
-            let new =
-                parts.iter().map(|(stream, part)| written.skip_written(*stream, &mut seen, part.as_bytes()).to_vec());
-            String::from_utf8(new.flatten().collect()).unwrap()
-        };
-        assert_eq!(read(&[(0, "one\n"), (1, "bad\n"), (0, "tw")]), "one\nbad\ntw");
-        assert_eq!(read(&[(0, "one\ntwo\n"), (1, "bad\n"), (1, "end\n")]), "o\nend\n");
-        assert_eq!(read(&[(0, "two\n")]), "", "its beginning was deleted");
+    #[tokio::test]
+    async fn each_byte_of_each_stream_is_written_once() {
+        let (parts, mut copied) = mpsc::channel(8);
+        let mut copier = LogCopier { written: [0; 2], seen: [0; 2], parts };
+        for (pass, expected) in [
+            (vec![(0, "one\n"), (1, "bad\n"), (0, "tw")], "one\nbad\ntw"),
+            (vec![(0, "one\ntwo\n"), (1, "bad\n"), (1, "end\n")], "o\nend\n"),
+            // The beginning of the log was deleted.
+            (vec![(0, "two\n")], ""),
+        ] {
+            copier.rewind();
+            for (stream, part) in pass {
+                copier.push(stream, part.as_bytes()).await;
+            }
+            let new: Vec<u8> = std::iter::from_fn(|| copied.try_recv().ok().flatten()).flatten().collect();
+            assert_eq!(new, expected.as_bytes());
+        }
     }
 }

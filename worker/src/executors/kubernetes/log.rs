@@ -3,74 +3,44 @@
 
 use super::api::Api;
 use super::pod::{container_state, first_failed_container, main_container};
-use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets, copy_log, copy_log_until};
-use crate::output::OutputWriter;
+use crate::executors::written::LogCopier;
 use http_body_util::BodyExt;
 use serde_json::Value;
 use std::time::Duration;
-use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 
 /// How often to poll a pod whose log is not available yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Copies the log of a pod to the attempt's output, and remembers how much it has copied.
-#[derive(Default)]
-pub(super) struct PodLogCopier {
-    written: WrittenOffsets,
+/// Keeps copying new output from a Kubernetes Job's log. Never returns.
+pub(super) async fn follow<T>(api: &Api, job: &str, copier: &mut LogCopier) -> T {
+    loop {
+        if let Ok(Some(pod)) = api.pod(job).await
+            && has_started(&pod)
+        {
+            read(api, &pod, main_container(&pod), true, copier).await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
-impl PodLogCopier {
-    /// Keeps copying new output from a Kubernetes Job's log until the future `end` completes. Returns the result of `end`.
-    pub(super) async fn follow<T>(
-        &mut self,
-        api: &Api,
-        job: &str,
-        output: &mut OutputWriter,
-        end: impl Future<Output = T>,
-    ) -> T {
-        copy_log_until(output, end, |parts| async move {
-            loop {
-                if let Ok(Some(pod)) = api.pod(job).await
-                    && has_started(&pod)
-                {
-                    self.read(api, &pod, main_container(&pod), true, &parts).await;
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        })
-        .await
+/// Copies the rest of the main container's log after the pod has ended. If another container in the pod has failed, appends its log too.
+pub(super) async fn copy_remaining(api: &Api, pod: &Value, copier: &mut LogCopier) {
+    let main = main_container(pod);
+    read(api, pod, main, false, copier).await;
+    if let Some(other) = first_failed_container(pod).filter(|failed| failed.name != main) {
+        read(api, pod, other.name, false, copier).await;
     }
+}
 
-    /// Copies the rest of the main container's log after the pod has ended. If another container in the pod has failed, appends its log
-    /// too.
-    pub(super) async fn copy_remaining(&mut self, api: &Api, pod: &Value, output: &mut OutputWriter) {
-        copy_log(output, |parts| async move {
-            let main = main_container(pod);
-            self.read(api, pod, main, false, &parts).await;
-            if let Some(other) = first_failed_container(pod).filter(|failed| failed.name != main) {
-                Self::default().read(api, pod, other.name, false, &parts).await;
-            }
-        })
-        .await;
-    }
-
-    async fn read(&mut self, api: &Api, pod: &Value, container: &str, follow: bool, parts: &Sender<Vec<u8>>) {
-        let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-        let Ok(mut log) = api.log(name, container, follow).await else {
-            return;
-        };
-        let mut seen = [0; OUTPUT_STREAM_COUNT];
-        while let Some(Ok(frame)) = log.frame().await {
-            let part = frame.into_data().unwrap_or_default();
-            // Reserve a slot in the channel before counting the chunk as written. In the opposite order, cancelling this future during the
-            // wait for a slot would lose the chunk.
-            let Ok(place) = parts.reserve().await else { return };
-            let new = self.written.skip_written(0, &mut seen, &part);
-            if !new.is_empty() {
-                place.send(new.to_vec());
-            }
-        }
+async fn read(api: &Api, pod: &Value, container: &str, follow: bool, copier: &mut LogCopier) {
+    let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+    let Ok(mut log) = api.log(name, container, follow).await else { return };
+    // Kubernetes merges stdout and stderr, so the second stream is free for the other container.
+    let stream = usize::from(container != main_container(pod));
+    copier.rewind();
+    while let Some(Ok(frame)) = log.frame().await {
+        copier.push(stream, &frame.into_data().unwrap_or_default()).await;
     }
 }
 
