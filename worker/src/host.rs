@@ -37,7 +37,7 @@ const RESULT_BATCH_DELAY: Duration = Duration::from_millis(20);
 pub(crate) struct LocalAttemptHost {
     journal: Journal,
     runner: Arc<AttemptRunner>,
-    supervision: Option<SupervisorManager>,
+    supervision: SupervisorManager,
     /// Returns the id of the worker's cluster, or an empty string while it is unknown.
     cluster: Arc<dyn Fn() -> String + Send + Sync>,
     /// Passes the cluster's id to the executors, once the leader has sent it.
@@ -60,7 +60,7 @@ impl LocalAttemptHost {
     pub(crate) fn new(
         journal: Journal,
         runner: AttemptRunner,
-        supervision: Option<SupervisorManager>,
+        supervision: SupervisorManager,
         (cluster, known_cluster): (Arc<dyn Fn() -> String + Send + Sync>, watch::Sender<String>),
         mut nodes: watch::Receiver<Vec<String>>,
         leave: mpsc::Receiver<Duration>,
@@ -159,8 +159,7 @@ impl WorkerHost for LocalAttemptHost {
     fn execute_command(&mut self, order: EngineCommand) {
         match order {
             EngineCommand::Write(record @ Record::Ended { token, .. })
-                if self.supervision.as_ref().is_some_and(SupervisorManager::is_saturated)
-                    && self.runner.outside.file(token).is_some() =>
+                if self.supervision.is_saturated() && self.runner.outside.file(token).is_some() =>
             {
                 self.journal.write_within(record, RESULT_BATCH_DELAY);
             }
@@ -248,13 +247,11 @@ impl WorkerHost for LocalAttemptHost {
     /// Passes the current lease to the supervisors, and publishes the worker's status. If the lease is not renewed in time, the supervisors
     /// enforce it on their own.
     fn observe_engine(&mut self, engine: &Engine) {
-        if let Some(supervision) = &self.supervision {
-            if let Some((since, length)) = engine.lease() {
-                supervision.extend_lease(Lease { since, length });
-            }
-            let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
-            supervision.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
+        if let Some((since, length)) = engine.lease() {
+            self.supervision.extend_lease(Lease { since, length });
         }
+        let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
+        self.supervision.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
         if self.local_copy.borrow().1.version != engine.local_tasks().version {
             self.local_copy.send_replace((self.journal.state().id, engine.local_tasks().clone()));
         }
@@ -313,7 +310,7 @@ mod tests {
         let mut machine = LocalAttemptHost::new(
             journal,
             Arc::into_inner(runner).unwrap(),
-            Some(supervision),
+            supervision,
             (Arc::new(String::new), watch::Sender::default()),
             watch::channel(Vec::new()).1,
             left,

@@ -102,10 +102,8 @@ pub struct WorkerOptions {
     pub output: OutputLimits,
     /// Time between asking an attempt to end and killing it.
     pub grace: Duration,
-    /// Path of the supervisor program: see [`supervisor_client::supervisor_program_path`]. If this is `None`, commands run unsupervised.
-    /// Then a restarted worker cannot adopt them, processes that leave the run's process group are not killed, and namespaces do not get
-    /// separate user ids.
-    pub supervisor: Option<PathBuf>,
+    /// Path of the supervisor program: see [`supervisor_client::supervisor_program_path`].
+    pub supervisor: PathBuf,
     /// The mechanism, such as a cgroup, with which supervisors keep a run's processes from escaping.
     pub containment: ProcessContainment,
     /// Settings for sending mail.
@@ -210,9 +208,8 @@ fn start(
     } else if queues.iter().eq([ANY_QUEUE]) {
         queues.clear();
     }
-    let separates_namespaces = is_root && options.supervisor.is_some();
     if rules.allow_actions.allows("command") {
-        if separates_namespaces {
+        if is_root {
             let top = std::path::absolute(&options.tasks.data_dir).unwrap_or_else(|_| dir.clone());
             if let Some(closed) = folders.open_path(&top).map_err(dir_error)? {
                 tracing::warn!(closed = %closed.display(), "commands cannot use $HOME, $SCHED_RESULT or $SCHED_INPUTS; move the data folder out of the closed one");
@@ -223,11 +220,8 @@ fn start(
             );
         }
     }
-    let users = CommandUsers::new(folders, rules.allow_users.clone(), separates_namespaces);
-    let supervision = options
-        .supervisor
-        .map(|program| SupervisorManager::new(program, &dir, options.grace, options.containment))
-        .transpose()?;
+    let users = CommandUsers::new(folders, rules.allow_users.clone(), is_root);
+    let supervision = SupervisorManager::new(options.supervisor, &dir, options.grace, options.containment)?;
     let cluster = options.mail.cluster.clone();
     let clock = options.clock;
     let (known_cluster, cluster_id) = watch::channel(String::new());
@@ -247,7 +241,6 @@ fn start(
                 outside: outside.clone(),
                 supervision: supervision.clone(),
                 cluster: cluster_id.clone(),
-                grace: options.grace,
                 clock: clock.clone(),
             },
             kubernetes: KubernetesExecutor::new(rules.clone(), cluster_id),
@@ -297,9 +290,7 @@ fn start(
     let of_handle = supervision.clone();
     let task = tokio::spawn(async move {
         // Kill leftover processes first, so that they are really gone when the worker reports their attempts as ended.
-        if let Some(supervision) = supervision {
-            supervision.clear_cgroups(adopted.iter().map(|record| record.job.token)).await;
-        }
+        supervision.clear_cgroups(adopted.iter().map(|record| record.job.token)).await;
         machine.adopt_attempts(adopted);
         forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
@@ -344,7 +335,7 @@ pub struct WorkerHandle {
     leave: mpsc::Sender<Duration>,
     status: watch::Receiver<WorkerStatus>,
     task: JoinHandle<()>,
-    supervision: Option<SupervisorManager>,
+    supervision: SupervisorManager,
     _background: JoinSet<()>,
 }
 
@@ -377,10 +368,9 @@ impl WorkerHandle {
     pub async fn stop(&self, timeout: Duration) {
         // Stop taking new runs. Let the current runs continue while we find out whether they can outlive the daemon.
         self.begin_drain(Duration::MAX);
-        match (survival::reason_runs_cannot_survive().await, &self.supervision) {
-            (Some(reason), _) => tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them"),
-            (None, Some(supervision)) => supervision.announce_shutdown(),
-            (None, None) => {}
+        match survival::reason_runs_cannot_survive().await {
+            Some(reason) => tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them"),
+            None => self.supervision.announce_shutdown(),
         }
         self.drain(timeout).await;
     }

@@ -278,7 +278,7 @@ impl StandaloneWorker {
             clock: WorkerClock::system(),
             output: OutputLimits::default(),
             grace: GRACE_DEFAULT,
-            supervisor: Some(supervisor_client::supervisor_program_path()),
+            supervisor: supervisor_client::supervisor_program_path(),
             containment: config.containment,
             tasks: TaskOptions {
                 rules: config.owner.clone(),

@@ -50,7 +50,7 @@ impl EmbeddedWorker {
             clock: WorkerClock::new(clock::time_since_boot, clock::wall_clock_now),
             output: OutputLimits::default(),
             grace: GRACE_DEFAULT,
-            supervisor: Some(supervisor),
+            supervisor,
             containment: shared.config.containment,
             mail: shared.mail_options(),
             tasks: task_options(shared),

@@ -2,7 +2,6 @@
 //! remain after it exits.
 
 use super::not_started::StartPlace;
-use super::process::ProcessGroup;
 use super::steps::{SUSPENDED_FILE, StepServer};
 use super::{Outcome, not_started, secrets};
 use crate::WorkerClock;
@@ -12,8 +11,7 @@ use crate::output::OutputWriter;
 use crate::results::{FileUser, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor_client::{
-    NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager,
-    cause_from_stop_reason, order_from_stop_signal,
+    NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager, cause_from_stop_reason,
 };
 use crate::users::{CommandUsers, ProcessContext, inspect_as};
 use crate::wire::Job;
@@ -23,7 +21,7 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, ProcessSpec, SupervisorCommand, pre_exec};
+use sched_supervisor::{AttemptFile, ProcessSpec, pre_exec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -33,12 +31,11 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
-use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 /// `EX_TEMPFAIL`: the process or container asks to be run again later.
@@ -51,8 +48,6 @@ const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
 /// Value of the `SHELL` variable for commands. POSIX specifies the same value for cron. The user's login shell is not used, because it is
 /// often `nologin` for service accounts.
 const SHELL: &str = "/bin/sh";
-/// How long output is still read after an unsupervised process has ended. Its children may still be writing.
-const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Maximum time that a starting command may hold a start permit. Permits limit how many commands start at once. The timeout is needed
 /// because the command's user can stall the start for ever, for example with a file lease on the program.
 const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -100,7 +95,7 @@ pub struct CommandExecutor {
     surroundings: BaseEnvironment,
     users: Arc<CommandUsers>,
     /// Starts the supervisors, which control the processes even if the daemon dies.
-    supervision: Option<SupervisorManager>,
+    supervision: SupervisorManager,
     outside: Arc<DetachedAttempts>,
     clock: WorkerClock,
     /// Gives commands access to their steps.
@@ -108,12 +103,11 @@ pub struct CommandExecutor {
 }
 
 impl CommandExecutor {
-    /// Creates the executor. If `supervision` is set, the processes that the executor starts keep running when the daemon exits, until
-    /// their lease or time limit expires.
+    /// Creates the executor. Its processes keep running when the daemon exits, until their lease or time limit expires.
     pub(crate) fn new(
         surroundings: BaseEnvironment,
         users: CommandUsers,
-        supervision: Option<SupervisorManager>,
+        supervision: SupervisorManager,
         outside: Arc<DetachedAttempts>,
         clock: WorkerClock,
     ) -> Self {
@@ -127,10 +121,8 @@ impl CommandExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        if let Some(supervision) = &self.supervision
-            && let Some((record, file)) = self.outside.record(job.token).zip(self.outside.file(job.token))
-        {
-            return self.adopt(supervision, &record, file, action, stop, output).await;
+        if let Some((record, file)) = self.outside.record(job.token).zip(self.outside.file(job.token)) {
+            return self.adopt(&record, file, action, stop, output).await;
         }
         let prepared = tokio::select! {
             biased;
@@ -151,10 +143,7 @@ impl CommandExecutor {
             tracing::warn!(run = %job.run, error = %e, "result file not created");
         }
         let launch = || self.build_launch(job, action, place.clone(), &input);
-        let ended = match &self.supervision {
-            Some(supervision) => self.run_supervised(supervision, job, launch, stop, output).await,
-            None => run_unsupervised(launch, stop, output).await.map(Some),
-        };
+        let ended = self.run_supervised(job, launch, stop, output).await;
         match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
             Some(ended) => self.judge_with_inspection(job, action, ended, place).await,
             None => Outcome::stopped_before_start(stop),
@@ -164,14 +153,13 @@ impl CommandExecutor {
     /// Takes over a command that was started before the worker restarted, and waits for its outcome.
     async fn adopt(
         &self,
-        supervision: &SupervisorManager,
         record: &AttemptRecord,
         file: Arc<AttemptFile>,
         action: &CommandAction,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let (ended, at) = supervision.adopt(&record.job, file, stop, output).await;
+        let (ended, at) = self.supervision.adopt(&record.job, file, stop, output).await;
         match ended.end {
             ProcessEnd::Unknown if record.is_over => Outcome::lost("its machine was restarted while it ran"),
             ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
@@ -253,7 +241,6 @@ impl CommandExecutor {
     /// Fails if the process could not be started.
     async fn run_supervised(
         &self,
-        supervision: &SupervisorManager,
         job: &Job,
         launch: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
         stop: &mut StopSignal,
@@ -265,12 +252,12 @@ impl CommandExecutor {
             let permit = tokio::select! {
                 biased;
                 () = stop.wait_for_urgency(StopUrgency::Terminate) => return Ok(None),
-                permit = supervision.acquire_start_permit() => permit,
+                permit = self.supervision.acquire_start_permit() => permit,
             };
             let (launch, pipe) = launch()?;
             let record = self.outside.encode(job, "", StartTime::now(&self.clock));
-            let ended = match supervision.start(job, launch, &file, record, permit, requests > 1).await {
-                Ok(process) => monitor_process(supervision, process, pipe, stop, output).await,
+            let ended = match self.supervision.start(job, launch, &file, record, permit, requests > 1).await {
+                Ok(process) => monitor_process(&self.supervision, process, pipe, stop, output).await,
                 Err(e) => ProcessEnd::NotStarted(e).into(),
             };
             // If the start request was lost, no process was started. So repeating the request is safe even for at-most-once runs.
@@ -383,49 +370,6 @@ fn input_file(bytes: &[u8]) -> io::Result<File> {
     file.write_all_at(bytes, 0)?;
     fcntl_add_seals(&file, SealFlags::GROW | SealFlags::SHRINK | SealFlags::WRITE)?;
     Ok(file)
-}
-
-/// Runs a process without a supervisor.
-async fn run_unsupervised(
-    launch: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
-    stop: &mut StopSignal,
-    output: &mut OutputWriter,
-) -> io::Result<ProcessOutcome> {
-    let (launch, pipe) = launch()?;
-    let mut process = spawn_process_group(launch)?;
-    let (mut told, mut why, mut is_open) = (StopUrgency::None, None, true);
-    let mut pump = pin!(copy_output(pipe, output));
-    loop {
-        tokio::select! {
-            () = process.wait_for_exit() => break,
-            () = stop.wait_for_urgency_above(told) => {
-                if let SupervisorCommand::Terminate(cause) | SupervisorCommand::Kill(cause) = order_from_stop_signal(stop, &mut told) {
-                    why = Some(cause);
-                }
-                process.signal(if told == StopUrgency::Kill { Signal::KILL } else { Signal::TERM });
-            }
-            () = &mut pump, if is_open => is_open = false,
-        }
-    }
-    if is_open {
-        let _ = timeout(OUTPUT_DRAIN_TIMEOUT, pump).await;
-    }
-    let end = process.reap().await.map_or(ProcessEnd::Unknown, ProcessEnd::Exited);
-    Ok(ProcessOutcome { end, why, usage: None })
-}
-
-fn spawn_process_group(launch: ProcessLaunch) -> io::Result<ProcessGroup> {
-    let spec = launch.spec;
-    let errors = launch.output.try_clone()?;
-    let (program, args) = spec.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
-    let mut command = Command::new(program);
-    command.args(args).env_clear().envs(spec.env);
-    let input = launch.stdin.map_or_else(Stdio::null, Stdio::from);
-    command.stdin(input).stdout(launch.output).stderr(errors);
-    let launch =
-        pre_exec::PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
-    pre_exec::set_pre_exec(command.as_std_mut(), launch);
-    ProcessGroup::spawn(&mut command)
 }
 
 /// Returns the environment variables that identify the run. They override the task's own variables.

@@ -19,7 +19,7 @@ use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::{OutputWriter, SecretRedactor};
 use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, format_token, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
-use crate::supervisor_client::{NextAction, SupervisorManager, cause_from_stop_reason, order_from_stop_signal};
+use crate::supervisor_client::{NextAction, SupervisorManager, cause_from_stop_reason};
 use crate::wire::Job;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
 use engine::{ContainerInfo, Engine, EngineError, State};
@@ -68,11 +68,9 @@ const ROOT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/pod
 pub struct ContainerExecutor {
     pub(crate) engine: EngineChoice,
     pub(crate) outside: Arc<DetachedAttempts>,
-    pub(crate) supervision: Option<SupervisorManager>,
+    pub(crate) supervision: SupervisorManager,
     /// The cluster's id, once it is known.
     pub(crate) cluster: values::Receiver<String>,
-    /// Time between asking a container to end and killing it.
-    pub(crate) grace: Duration,
     pub(crate) clock: WorkerClock,
 }
 
@@ -114,7 +112,7 @@ impl ContainerExecutor {
                 Err(problem) => problem,
             };
             let is_stopped = timeout(POLL_INTERVAL, stop.wait_for_urgency(StopUrgency::Terminate)).await.is_ok();
-            if self.supervision.as_ref().is_some_and(|all| all.should_detach(stop)) {
+            if self.supervision.should_detach(stop) {
                 return Err(Outcome::detached());
             }
             if is_stopped || matches!(self.engine, EngineChoice::None) {
@@ -164,9 +162,7 @@ impl ContainerExecutor {
     ) -> Outcome {
         // Give the supervisor the container's name instead of its id, because the id changes if the container has to be created again.
         let name = container_name(&record.cluster, &record.job);
-        let supervision = self.supervision.as_ref();
-        let watch =
-            supervision.and_then(|all| ContainerSupervision::new(&self.outside, all, record, &engine.socket, &name));
+        let watch = ContainerSupervision::new(&self.outside, &self.supervision, record, &engine.socket, &name);
         let watch = watch.as_ref();
         let run = async {
             // Whether this worker process or an earlier process has asked the engine to start the container.
@@ -187,7 +183,7 @@ impl ContainerExecutor {
                     Err(outcome) => outcome,
                 },
                 () = stop.wait_for_urgency(urgency) => match was_asked.load(Ordering::Relaxed) {
-                    true if supervision.is_some_and(|all| all.should_detach(stop)) => return Outcome::detached(),
+                    true if self.supervision.should_detach(stop) => return Outcome::detached(),
                     true => Outcome::stopped(),
                     false => Outcome::stopped_before_start(stop),
                 },
@@ -293,7 +289,7 @@ impl ContainerExecutor {
         }
         match order {
             SupervisorCommand::Kill(_) => kill(engine, id).await,
-            _ => engine.stop(id, self.grace).await,
+            _ => engine.stop(id, self.supervision.grace()).await,
         }
     }
 
@@ -309,16 +305,9 @@ impl ContainerExecutor {
         let mut told = StopUrgency::None;
         let mut ending: BoxFuture<'_, ()> = pending().boxed();
         loop {
-            let next = async {
-                let Some(supervision) = &self.supervision else {
-                    stop.wait_for_urgency_above(told).await;
-                    return NextAction::Order(order_from_stop_signal(stop, &mut told));
-                };
-                supervision.next_action(stop, &mut told).await
-            };
             tokio::select! {
                 state = &mut ended => return Ok((state, told > StopUrgency::None)),
-                next = next => ending = match next {
+                next = self.supervision.next_action(stop, &mut told) => ending = match next {
                     NextAction::Detach => return Err(Outcome::detached()),
                     NextAction::Order(order) => self.stop_container(engine, job, id, order).boxed(),
                 },

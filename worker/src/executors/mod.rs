@@ -10,7 +10,6 @@ mod http;
 mod kubernetes;
 mod mail;
 mod not_started;
-mod process;
 mod sample;
 mod secrets;
 mod steps;

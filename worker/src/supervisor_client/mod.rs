@@ -386,7 +386,7 @@ pub(super) struct ProcessLaunch {
 }
 
 /// Converts a stop request into a command for the supervisor, and stores the request's urgency in `told`.
-pub(crate) fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) -> SupervisorCommand {
+fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) -> SupervisorCommand {
     *told = stop.urgency();
     let why = match stop.cause() {
         Some(StopCause::Leaving) => StopReason::Leaving,

@@ -141,7 +141,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         let executor = CommandExecutor::new(
             BaseEnvironment::from_environment(),
             users,
-            Some(supervision),
+            supervision,
             bench.runner.outside.clone(),
             crate::tests::clock(),
         );
@@ -315,7 +315,7 @@ async fn leftover_group_processes_are_killed_without_blocking_the_run() {
     let finished = bench.shell("sleep 1000 & echo $!").await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
-    let pid = Pid::from_raw(tail(&finished).trim().parse().unwrap()).unwrap();
+    let pid = Pid::from_raw(tail(&finished).lines().next().unwrap().parse().unwrap()).unwrap();
     if let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) {
         wait_for_exit(pidfd).await;
     }
@@ -328,8 +328,8 @@ async fn process_outside_group_holding_stdout_does_not_block_the_run() {
     let finished = bench.shell("setsid sleep 1000 & echo $!").await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
-    let pid = Pid::from_raw(tail(&finished).trim().parse().unwrap()).unwrap();
-    let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+    let pid = Pid::from_raw(tail(&finished).lines().next().unwrap().parse().unwrap()).unwrap();
+    assert!(pidfd_open(pid, PidfdFlags::empty()).is_err(), "the supervisor has killed it");
 }
 
 #[tokio::test]
@@ -337,16 +337,6 @@ async fn process_keeps_running_after_closing_its_output() {
     let bench = RunnerHarness::new();
     let finished = bench.shell("echo before; exec >&- 2>&-; sleep 0.3; exit 4").await;
     assert_eq!((tail(&finished).as_str(), finished.exit_code), ("before\n", Some(4)));
-}
-
-#[tokio::test]
-async fn an_attempt_that_is_dropped_is_killed_with_its_group() {
-    let bench = RunnerHarness::new();
-    let job = shell_job(1, "sleep 1000 & echo $!; wait");
-    let running = bench.spawn(job, StopRequester::new());
-    let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
-    running.abort();
-    wait_for_exit(grandchild).await;
 }
 
 /// Runs a script under limits.

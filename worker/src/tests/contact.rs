@@ -1,6 +1,6 @@
 //! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given up after 10 s.
 
-use super::support::{WorkerHarness, WorkerReport, abandoned, nack, sample, shell_job, succeeded};
+use super::support::{WorkerHarness, WorkerReport, abandoned, create_fifo, nack, sample, shell_job, succeeded};
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
 use std::time::Duration;
@@ -63,7 +63,7 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
     let begin = Instant::now();
     stream.confirm = false;
     let ready = play.dir.path().join("ready");
-    rustix::fs::mknodat(rustix::fs::CWD, &ready, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+    create_fifo(&ready);
     let stubborn = format!("trap '' TERM; echo ready > {}; while :; do sleep 1000; done", ready.display());
     stream.send_run(&shell_job(1, &stubborn)).await;
     // Time stands still meanwhile.

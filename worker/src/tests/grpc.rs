@@ -1,6 +1,6 @@
 //! The worker over a real connection: a small leader behind a real port.
 
-use super::support::{command, job, message_with, sample, shell_job, worker_options};
+use super::support::{command, create_fifo, job, message_with, sample, shell_job, worker_options};
 use crate::wire::job_to_wire;
 use crate::{Worker, WorkerHandle};
 use sched_fake::{accept_tls_connections, credentials};
@@ -122,7 +122,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let (worker, dir) = worker(follows);
     let (mut taken, hello) = first.accept_and_welcome().await;
     let fifo = dir.path().join("go");
-    rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+    create_fifo(&fifo);
     let waits = shell_job(2, &format!("read line < {}; echo got $line", fifo.display()));
     let runs = vec![job_to_wire(&job(1, command(&["/bin/echo", "hello"]))), job_to_wire(&waits)];
     taken.send_runs(runs).await;

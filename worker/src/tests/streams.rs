@@ -1,6 +1,8 @@
 //! Streams, leaders and attempts: what is started once, reported until recorded, and survives a reconnect.
 
-use super::support::{WorkerHarness, WorkerReport, cancelled, message_with, nack, sample, shell_job, succeeded};
+use super::support::{
+    WorkerHarness, WorkerReport, cancelled, hold_time, message_with, nack, sample, shell_job, succeeded,
+};
 use crate::wire::job_to_wire;
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
@@ -232,6 +234,7 @@ async fn large_reports_are_split_into_bounded_batches() {
     use prost::Message;
     let (play, mut stream) = WorkerHarness::connect(200).await;
     stream.confirm = false;
+    let _time = hold_time();
     // Over a megabyte of tails, gathered while the stream is not read.
     let script = "head -c 16384 /dev/zero";
     let jobs: Vec<_> = (1..=150).map(|n| shell_job(n, script)).collect();
@@ -249,6 +252,7 @@ async fn large_reports_are_split_into_bounded_batches() {
 #[tokio::test(start_paused = true)]
 async fn output_is_read_through_the_stream() {
     let (_play, mut stream) = WorkerHarness::connect(4).await;
+    let _time = hold_time();
     stream.send_run(&shell_job(1, "echo first; read line; echo never")).await;
     let request = |request, offset, wait_ms| pb::OutputRequest {
         request,

@@ -10,6 +10,7 @@ use crate::executors::{
 use crate::journal::JournalOptions;
 use crate::output::{OutputLimits, OutputStore};
 use crate::stop::StopRequester;
+use crate::supervisor_client::{ProcessContainment, SupervisorManager};
 use crate::traces::Tracer;
 use crate::users::CommandUsers;
 use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
@@ -23,7 +24,7 @@ use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_proto::action::{Action, CommandAction, SampleAction, SecretRef};
 use sched_proto::worker as pb;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -35,10 +36,31 @@ use tokio_stream::wrappers::ReceiverStream;
 
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Clocks that follow tokio's, paused or not.
+/// Returns the supervisor program in cargo's folder.
+fn supervisor_program() -> PathBuf {
+    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name(sched_supervisor::PROGRAM);
+    assert!(program.exists(), "{} is missing; run `cargo build -p sched-supervisor`", program.display());
+    program
+}
+
+/// Creates a named pipe that the user of any namespace can open.
+pub(crate) fn create_fifo(path: &Path) {
+    rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+    rustix::fs::chmod(path, 0o666.into()).unwrap();
+}
+
+/// Keeps paused time from running ahead of real processes, until the result is dropped.
+pub(crate) fn hold_time() -> std::sync::mpsc::Sender<()> {
+    let (hold, released) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || released.recv());
+    hold
+}
+
+/// Clocks that follow tokio's, paused or not. They are ahead of the machine's, so that no lease expires in a supervisor.
 pub(crate) fn clock() -> WorkerClock {
     let start = Instant::now();
-    let boot = move || Duration::from_secs(1000) + start.elapsed();
+    let ahead = sched_supervisor::time_since_boot() + Duration::from_secs(1000);
+    let boot = move || ahead + start.elapsed();
     let wall = move || Timestamp::from_millis(1_700_000_000_000 + start.elapsed().as_millis() as i64);
     WorkerClock::new(boot, wall)
 }
@@ -178,16 +200,25 @@ impl RunnerHarness {
         let users = CommandUsers::in_folder(dir.path(), "/nowhere/x", "me");
         let outside = Arc::new(DetachedAttempts::open(dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
+        let supervision = |program: PathBuf| {
+            SupervisorManager::new(program, dir.path(), grace, ProcessContainment::default()).unwrap()
+        };
         let executors = Executors {
-            command: CommandExecutor::new(surroundings, users, None, outside.clone(), clock()),
+            command: CommandExecutor::new(
+                surroundings,
+                users,
+                supervision(supervisor_program()),
+                outside.clone(),
+                clock(),
+            ),
             http: HttpExecutor::new(clock(), cluster.clone()),
             mail: MailExecutor::new(mail, clock()),
             container: ContainerExecutor {
                 engine,
                 outside: outside.clone(),
-                supervision: None,
+                // Only the executor calls the engine, so that tests can count the calls.
+                supervision: supervision("/bin/true".into()),
                 cluster: cluster.clone(),
-                grace,
                 clock: clock(),
             },
             kubernetes: KubernetesExecutor::new(OwnerRules::default(), cluster),
@@ -288,8 +319,8 @@ pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<
         clock: clock(),
         output: OutputLimits::default(),
         grace: GRACE,
-        supervisor: None,
-        containment: crate::supervisor_client::ProcessContainment::default(),
+        supervisor: supervisor_program(),
+        containment: ProcessContainment::default(),
         mail: MailOptions::default(),
         tasks: TaskOptions::default(),
         tracer: Tracer::default(),

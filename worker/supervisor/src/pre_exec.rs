@@ -1,9 +1,9 @@
 //! Sets up a process before its program starts.
 //!
-//! The steps run between fork and exec, where a process must not allocate or lock. So [`PreExec`] prepares all values in advance.
-#![allow(unsafe_code, reason = "`pre_exec` is unsafe: see the block for what makes it safe")]
+//! The steps run between fork and exec, where a process must not allocate or lock. So `PreExec` prepares all values in advance.
+#![allow(unsafe_code, reason = "`keyctl` has no safe wrapper: see the block for what makes it safe")]
 
-use crate::fork;
+use crate::{ProcessSpec, fork};
 use rustix::fs::Mode;
 use rustix::process::{
     DumpableBehavior, Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_dumpable_behavior,
@@ -14,12 +14,10 @@ use rustix::thread::{
     set_thread_res_uid,
 };
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 /// Seconds between the soft limit on processor time, which triggers SIGXCPU, and the hard limit, which triggers SIGKILL.
 const CPU_GRACE_S: u64 = 2;
@@ -48,7 +46,7 @@ pub struct Limits {
 
 /// Settings that are applied to a new process before its program starts. The process's children inherit the resource limits, but usage is
 /// counted separately for each process.
-pub struct PreExec {
+pub(crate) struct PreExec {
     /// Candidates for the working directory. The process starts in the last candidate that it may enter.
     dirs: Vec<CString>,
     /// User and groups, if they differ from this process's.
@@ -57,46 +55,34 @@ pub struct PreExec {
     umask: Option<Mode>,
     limits: Limits,
     /// Parent process. The new process is killed when the parent dies.
-    parent: Option<Pid>,
+    parent: Pid,
     /// Control file of the run's cgroup. The new process joins the cgroup by writing `0` to it.
-    cgroup: Option<OwnedFd>,
+    cgroup: Option<File>,
     /// Folder to enter before the change of user.
     entry: Option<CString>,
 }
 
 impl PreExec {
-    /// Returns the settings for starting a process in its own Unix session.
+    /// Returns the settings for starting a process in its own Unix session. The process must be started from the main thread, because the
+    /// kernel kills it as soon as the starting thread ends.
     ///
     /// # Errors
     /// Fails if a folder's name contains a zero byte.
-    pub fn new(
-        entry: Option<&Path>,
-        dirs: &[PathBuf],
-        credentials: Option<&Credentials>,
-        umask: Option<u32>,
-        limits: Limits,
-    ) -> io::Result<Self> {
-        let dirs = dirs.iter().map(|dir| CString::new(dir.as_os_str().as_bytes()));
-        let credentials = credentials.map(|user| {
+    pub(crate) fn new(spec: &ProcessSpec, umask: Option<u32>, cgroup: Option<File>) -> io::Result<Self> {
+        let to_c_string = |dir: &PathBuf| CString::new(dir.as_os_str().as_bytes());
+        let credentials = spec.user.as_ref().map(|user| {
             let groups = user.groups.iter().copied().map(Gid::from_raw).collect();
             (Uid::from_raw(user.uid), Gid::from_raw(user.gid), groups)
         });
         Ok(Self {
-            dirs: dirs.collect::<Result<_, _>>()?,
+            dirs: spec.dirs.iter().map(to_c_string).collect::<Result<_, _>>()?,
             credentials,
             umask: umask.map(Mode::from_raw_mode),
-            limits,
-            parent: None,
-            cgroup: None,
-            entry: entry.map(|dir| CString::new(dir.as_os_str().as_bytes())).transpose()?,
+            limits: spec.limits,
+            parent: getpid(),
+            cgroup,
+            entry: spec.entry.as_ref().map(to_c_string).transpose()?,
         })
-    }
-
-    /// Makes the kernel kill the new process if this supervisor dies. The new process must be started from the main thread, because the
-    /// kernel sends the signal as soon as the starting thread ends.
-    #[must_use]
-    pub fn with_supervisor(self, cgroup: Option<OwnedFd>) -> Self {
-        Self { parent: Some(getpid()), cgroup, ..self }
     }
 
     /// Applies the settings to this process, which must call `exec` next. This function allocates nothing and takes no lock.
@@ -137,12 +123,10 @@ impl PreExec {
         // Enter the working directory after switching user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
         // Set the parent-death signal only now, because switching user resets it.
-        if let Some(parent) = self.parent {
-            set_parent_process_death_signal(Some(Signal::KILL))?;
-            // Check that the parent did not die before the parent-death signal was set.
-            if getppid() != Some(parent) {
-                return Err(rustix::io::Errno::SRCH.into());
-            }
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        // Check that the parent did not die before the parent-death signal was set.
+        if getppid() != Some(self.parent) {
+            return Err(rustix::io::Errno::SRCH.into());
         }
         apply_limits(self.limits)
     }
@@ -165,15 +149,6 @@ fn enter_working_dir(dirs: &[CString]) -> io::Result<()> {
         }
     }
     Ok(entered?)
-}
-
-/// Applies the settings to the process that `command` starts.
-pub fn set_pre_exec(command: &mut Command, birth: PreExec) {
-    // SAFETY: between fork and exec, only async-signal-safe functions are allowed, because other threads may have held locks. `apply` makes
-    // system calls on numbers and text that the closure owns. It takes no lock and allocates nothing, even if it fails.
-    unsafe {
-        command.pre_exec(move || birth.apply());
-    }
 }
 
 fn apply_limits(limits: Limits) -> io::Result<()> {

@@ -150,8 +150,7 @@ fn start(
         // owner may do that.
         let _ = fchown(&output, Some(user.uid), None);
     }
-    let birth = PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), mask, spec.limits)?;
-    let birth = birth.with_supervisor(cgroup.map(Into::into));
+    let birth = PreExec::new(spec, mask, cgroup)?;
     let input = match input {
         Some(input) => input,
         None => File::open("/dev/null")?.into(),
