@@ -18,11 +18,11 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     && cp /etc/ssl/certs/ca-certificates.crt /out/ \
     && strip -o /out/schednode target/release/schednode \
     && strip -o /out/schedworker target/release/schedworker \
-    && strip -o /out/sched-supervise-7 target/release/sched-supervise-7 \
+    && strip -o /out/sched-supervise-8 target/release/sched-supervise-8 \
     && strip -o /out/schedcli target/release/schedcli
 
 FROM scratch AS prebuilt
-COPY schednode schedworker sched-supervise-7 schedcli ca-certificates.crt /out/
+COPY schednode schedworker sched-supervise-8 schedcli ca-certificates.crt /out/
 
 FROM ${BINARIES} AS binaries
 

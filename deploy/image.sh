@@ -5,7 +5,7 @@
 #   BINARIES=prebuilt|build      copy the binaries from TARGET_DIR, or compile inside the image
 #   BASE=debian:bookworm-slim    base image; its C library must not be older than the one the binaries were built with
 #   CERTIFICATES=FILE            certificate authorities that tasks trust, by default those of this machine
-#   TARGET_DIR=target/release    folder of schednode, schedworker, sched-supervise-7 and schedcli (`make image` builds them)
+#   TARGET_DIR=target/release    folder of schednode, schedworker, sched-supervise-8 and schedcli (`make image` builds them)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -34,7 +34,7 @@ case $BINARIES in
         [ -f "$CERTIFICATES" ] || { echo "image: $CERTIFICATES is missing: install ca-certificates, or set CERTIFICATES" >&2; exit 1; }
         context=$(mktemp -d)
         trap 'rm -rf "$context"' EXIT
-        for binary in schednode schedworker sched-supervise-7 schedcli; do
+        for binary in schednode schedworker sched-supervise-8 schedcli; do
             [ -x "$TARGET_DIR/$binary" ] || { echo "image: $TARGET_DIR/$binary is missing: run 'make image'" >&2; exit 1; }
             strip -o "$context/$binary" "$TARGET_DIR/$binary"
         done

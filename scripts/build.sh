@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds schednode, schedworker, sched-supervise-7 and schedcli: `scripts/build.sh [--release]`.
+# Builds schednode, schedworker, sched-supervise-8 and schedcli: `scripts/build.sh [--release]`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

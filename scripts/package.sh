@@ -12,7 +12,7 @@ set -euo pipefail
 umask 022
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-PROGRAMS=(schednode schedworker sched-supervise-7 schedcli)
+PROGRAMS=(schednode schedworker sched-supervise-8 schedcli)
 TARGET_DIR=$(realpath "${TARGET_DIR:-target/release}")
 mkdir -p "${OUT:-target/packages}"
 OUT=$(realpath "${OUT:-target/packages}")

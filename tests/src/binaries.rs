@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// Environment variable with another folder for the programs under test (`schednode`, `schedworker`, `schedcli`, and `sched-supervise-7`, which
+/// Environment variable with another folder for the programs under test (`schednode`, `schedworker`, `schedcli`, and `sched-supervise-8`, which
 /// `schednode` finds beside itself). Their age is not checked there.
 pub const FOLDER_VARIABLE: &str = "SCHED_TEST_BINARIES";
 

@@ -223,7 +223,7 @@ impl SupervisorManager {
     pub(super) fn start_container_supervisor(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
         let mut command = Command::from(supervisor_program(&self.0.program, &self.0.dir));
         // The child handle can be dropped, because the tokio runtime reaps the process.
-        command.args(spec.encode()).stdin(file).spawn().map(drop)
+        command.arg(serde_json::to_string(spec)?).stdin(file).spawn().map(drop)
     }
 
     /// Kills the processes that an earlier worker process left in its cgroups. Spares the attempts in `adopted`. Must be called before any

@@ -3,6 +3,7 @@
 //! A cgroup lets the kernel kill all processes of a run, however fast they fork. The cgroup is optional, and sets no resource limits.
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 const REMOVE_ATTEMPTS_MAX: u32 = 100;
 
 /// Version of cgroups.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CgroupVersion {
     /// Cgroups of version 1, with the freezer controller.
     V1,
@@ -27,18 +28,12 @@ pub enum CgroupVersion {
 }
 
 impl CgroupVersion {
-    /// Returns the name of this cgroup version. The name appears in settings, and in the process description that the worker sends to a
-    /// supervisor.
+    /// Returns the name of this cgroup version in the settings.
     pub fn name(self) -> &'static str {
         match self {
             CgroupVersion::V1 => "cgroup1",
             CgroupVersion::V2 => "cgroup2",
         }
-    }
-
-    /// Returns the version with this name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        [CgroupVersion::V1, CgroupVersion::V2].into_iter().find(|version| version.name() == name)
     }
 
     /// Returns the name of the control file that a process writes to in order to join the cgroup. With cgroup version 1, the write moves
@@ -60,7 +55,7 @@ impl CgroupVersion {
 }
 
 /// The cgroup of a run.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct RunCgroup {
     version: CgroupVersion,
     dir: PathBuf,
@@ -70,11 +65,6 @@ impl RunCgroup {
     /// Returns the cgroup at a folder, which need not exist.
     pub fn new(version: CgroupVersion, dir: PathBuf) -> Self {
         Self { version, dir }
-    }
-
-    /// Returns the cgroup version.
-    pub fn version(&self) -> CgroupVersion {
-        self.version
     }
 
     /// Returns the cgroup's folder.

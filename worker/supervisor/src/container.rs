@@ -4,20 +4,17 @@
 //! outlives the worker too. The supervisor reads lease renewals from the [`AttemptFile`], so a restarted worker can renew the lease by
 //! writing to that file. Before the supervisor stops the container, it records the reason in that file.
 
-use crate::assignment::{assignment, split_assignment};
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
-use std::ffi::OsString;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-/// The argument that follows [`SUPERVISOR_ARG`](crate::SUPERVISOR_ARG) if the process is to supervise a container.
-const CONTAINER_ARG: &str = "container";
 /// Delay between tries to stop a container through its engine.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a response from the container engine. For a stop request, the container's grace period is added to it.
@@ -25,8 +22,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response: far more than the description of one container.
 const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Tells a supervisor which container to watch, and when to stop it.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+/// Tells a supervisor which container to watch, and when to stop it. The supervisor gets it as an argument in JSON, and the locked attempt
+/// file as its standard input.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ContainerSpec {
     /// Socket of the engine.
     pub engine: PathBuf,
@@ -41,45 +39,6 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
-    /// Encodes this description as command-line arguments for a supervisor. The caller must also pass the locked attempt file as the
-    /// supervisor's standard input.
-    pub fn encode(&self) -> Vec<OsString> {
-        let millis = |duration: Duration| duration.as_millis().to_string();
-        let mut args = vec![
-            OsString::from(CONTAINER_ARG),
-            assignment("engine", &self.engine),
-            assignment("container", &self.container),
-            assignment("grace_ms", millis(self.grace)),
-        ];
-        args.extend(self.until.map(|until| assignment("until_ms", millis(until))));
-        if let Some(lease) = self.lease {
-            args.push(assignment("lease_since_ms", millis(lease.since)));
-            args.push(assignment("lease_ms", millis(lease.length)));
-        }
-        args
-    }
-
-    /// Parses a supervisor's command-line arguments. Returns `None` if they do not describe a container.
-    fn decode(args: impl Iterator<Item = OsString>) -> Option<Self> {
-        let mut spec = Self::default();
-        let (mut since, mut length) = (None, None);
-        for arg in args {
-            let (name, value) = split_assignment(arg.as_bytes())?;
-            let millis = || Some(Duration::from_millis(value.to_str()?.parse().ok()?));
-            match name.as_bytes() {
-                b"engine" => spec.engine = value.into(),
-                b"container" => spec.container = value.to_str()?.to_owned(),
-                b"grace_ms" => spec.grace = millis()?,
-                b"until_ms" => spec.until = Some(millis()?),
-                b"lease_since_ms" => since = Some(millis()?),
-                b"lease_ms" => length = Some(millis()?),
-                _ => return None,
-            }
-        }
-        spec.lease = since.zip(length).map(|(since, length)| Lease { since, length });
-        (!spec.container.is_empty()).then_some(spec)
-    }
-
     /// If the lease or the time limit requires stopping the container now, returns the reason and the grace period before the kill.
     fn due_stop_reason_and_grace(&self, now: Duration) -> Option<(StopReason, Duration)> {
         let lease = self.lease.filter(|lease| lease.terminate_at() <= now);
@@ -89,24 +48,10 @@ impl ContainerSpec {
     }
 }
 
-/// Whether a supervisor's first argument tells it to supervise a container.
-pub(crate) fn is_container_arg(first: Option<&OsString>) -> bool {
-    first.is_some_and(|first| first == CONTAINER_ARG)
-}
-
 /// Supervises a container until it has ended.
-pub(crate) fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
-    let file = io::stdin().as_fd().try_clone_to_owned().map(AttemptFile::from);
-    match (ContainerSpec::decode(args.skip(1)), file) {
-        (Some(spec), Ok(file)) => {
-            supervise(spec, &file);
-            ExitCode::SUCCESS
-        }
-        _ => ExitCode::FAILURE,
-    }
-}
-
-fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
+pub(crate) fn main(spec: &OsStr) -> io::Result<()> {
+    let mut spec: ContainerSpec = serde_json::from_slice(spec.as_bytes())?;
+    let file = AttemptFile::from(io::stdin().as_fd().try_clone_to_owned()?);
     while file.order() != Some(SupervisorCommand::Release) {
         let now = clock::time_since_boot();
         if let (Some(lease), Some(since)) = (&mut spec.lease, file.last_contact()) {
@@ -116,10 +61,12 @@ fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
         // that someone deleted the worker's folder.
         let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
         if let Some((why, left)) = spec.due_stop_reason_and_grace(now).or(abandoned) {
-            return stop_container(&spec, file, why, left);
+            stop_container(&spec, &file, why, left);
+            break;
         }
         thread::sleep(ATTEMPT_FILE_POLL_INTERVAL);
     }
+    Ok(())
 }
 
 /// The state of a container, as its engine reports it.
@@ -213,19 +160,6 @@ mod tests {
             until: Some(secs(200)),
             grace: secs(5),
             lease: Some(Lease { since: secs(100), length: secs(10) }),
-        }
-    }
-
-    #[test]
-    fn arguments_survive_a_round_trip() {
-        let without = ContainerSpec { until: None, lease: None, ..spec() };
-        for spec in [spec(), without] {
-            let args = spec.encode();
-            assert!(is_container_arg(args.first()));
-            assert_eq!(ContainerSpec::decode(args.into_iter().skip(1)), Some(spec));
-        }
-        for invalid in [&["x"][..], &["what=1"], &["until_ms=x", "container=c"], &[]] {
-            assert_eq!(ContainerSpec::decode(invalid.iter().map(OsString::from)), None, "{invalid:?}");
         }
     }
 

@@ -3,13 +3,14 @@
 //! When a lease expires, the leader may give the run to another worker. So the supervisor sends SIGTERM and then SIGKILL some time before
 //! the expiry.
 
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Upper limit for the time from SIGTERM to SIGKILL. The same limit applies to the time from SIGKILL to the end of the lease.
 const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// A lease, counted from the time when the worker sent the last acknowledged heartbeat.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lease {
     /// Start of the lease, as time since boot.
     pub since: Duration,

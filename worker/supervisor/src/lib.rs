@@ -26,7 +26,6 @@
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
-mod assignment;
 mod attempt;
 mod cgroup;
 mod clock;
@@ -69,4 +68,4 @@ pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration:
 /// If this is the first command-line argument, the daemon's executable runs as a fork server or as a container's supervisor.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
 /// File name of the supervisor program. The number is the protocol version, so that the daemon never starts an incompatible supervisor.
-pub const PROGRAM: &str = "sched-supervise-7";
+pub const PROGRAM: &str = "sched-supervise-8";

@@ -13,8 +13,10 @@
 
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getpriority_process, getrlimit, setpriority_process, setrlimit};
+use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString, OsString, c_char, c_int, c_void};
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::{io, ptr};
@@ -52,7 +54,7 @@ struct Conversation {
 static WORKER_SOCKET: AtomicI32 = AtomicI32::new(-1);
 
 /// Describes the PAM session in which a process runs.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Login {
     /// PAM service, for example `cron`.
     pub service: String,
@@ -114,8 +116,9 @@ impl Session {
             type List = unsafe extern "C" fn(Handle) -> *const *const c_char;
             let mut list = self.function::<List>(c"pam_getenvlist")?(self.handle);
             while !list.is_null() && !(*list).is_null() {
-                let assignment = crate::assignment::split_assignment(CStr::from_ptr(*list).to_bytes());
-                variables.extend(assignment.map(|(name, value)| (name.to_owned(), value.to_owned())));
+                let parts = CStr::from_ptr(*list).to_bytes().splitn(2, |byte| *byte == b'=');
+                let mut parts = parts.map(|part| OsString::from_vec(part.to_vec()));
+                variables.extend(parts.next().zip(parts.next()));
                 list = list.add(1);
             }
         }

@@ -13,6 +13,7 @@ use rustix::thread::{
     Gid, Uid, capabilities, clear_ambient_capability_set, set_capabilities, set_thread_gid, set_thread_groups,
     set_thread_res_uid,
 };
+use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -23,7 +24,7 @@ use std::path::PathBuf;
 const CPU_GRACE_S: u64 = 2;
 
 /// User and group ids of a process.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Credentials {
     /// User id.
     pub uid: u32,
@@ -34,7 +35,7 @@ pub struct Credentials {
 }
 
 /// Resource limits of a process, enforced by the system. If a field is `None`, the process inherits the worker's limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Limits {
     /// Processor time in seconds, after which the process is ended.
     pub cpu_s: Option<u64>,

@@ -95,26 +95,16 @@ pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
 
 /// Entry point for a process that was started with [`SUPERVISOR_ARG`]. It runs as a worker's fork server, or as a container's supervisor.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let mut args = args.into_iter().peekable();
-    if fork::block_signals().is_err() {
-        return ExitCode::FAILURE;
-    }
-    if container::is_container_arg(args.peek()) {
-        return container::main(args);
-    }
-    match serve() {
-        Ok(Some((worker, ends))) => {
-            supervisor::main(&worker, &ends);
-            ExitCode::SUCCESS
-        }
-        Ok(None) => ExitCode::SUCCESS,
-        Err(_) => ExitCode::FAILURE,
-    }
+    let served = fork::block_signals().and_then(|()| match args.into_iter().next() {
+        Some(spec) => container::main(&spec),
+        None => serve(),
+    });
+    served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-/// Forks a supervisor for each socket that the worker sends. In the server, returns `None` once the worker has ended. In each forked child,
-/// returns the supervisor's socket and the signalfd from [`fork::watch_children`].
-fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
+/// Forks a supervisor for each socket that the worker sends. Returns in the server once the worker has ended, and in a supervisor once it
+/// is no longer needed.
+fn serve() -> io::Result<()> {
     fork::close_inherited_files();
     fork::reset_signal_actions();
     fork::lower_priorities();
@@ -128,10 +118,15 @@ fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
             continue;
         };
         match fork::fork() {
-            Ok(true) => return Ok(Some((worker, ends))),
+            Ok(true) => {
+                // The worker notices the death of the server only if no supervisor holds this socket.
+                drop(requests);
+                supervisor::main(&worker, &ends);
+                break;
+            }
             Ok(false) => {}
             Err(e) => supervisor::report_start_failure(&worker, &e),
         }
     }
-    Ok(None)
+    Ok(())
 }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-7");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-8");
 
 #[test]
 fn the_program_has_the_name_that_the_daemon_looks_for() {
