@@ -120,7 +120,7 @@ fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
     runtime.block_on(async {
         let mut signals = Signals::install().map_err(|e| format!("signals cannot be received: {e}"))?;
         umask::keep_files_private();
-        let worker = StandaloneWorker::open(config).map_err(|e| e.to_string())?;
+        let worker = StandaloneWorker::start(config).map_err(|e| e.to_string())?;
         let config = worker.config();
         tracing::info!(config = config.to_json(), "configuration");
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
@@ -131,12 +131,8 @@ fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
         out!("  data     {}", config.data_dir.display());
         out!("  join     {}", config.join.join(","));
         out!("  slots    {}", config.slots);
-        // Announce readiness before connecting, so that the machine can boot while the cluster is unreachable.
+        // Announce readiness without a connection, so that the machine can boot while the cluster is unreachable.
         daemon::announce_ready();
-        let worker = tokio::select! {
-            worker = worker.start() => worker.map_err(|e| e.to_string())?,
-            _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
-        };
         let mut status = worker.status();
         tokio::select! {
             _ = signals.wait_for_stop() => {}

@@ -11,13 +11,12 @@ use crate::{
     GRACE_DEFAULT, TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
     supervisor_client,
 };
-use sched_client::{Client, ClientError, Credentials, v1};
+use sched_client::{ClientError, Credentials};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 
 /// The file that a worker locks while it uses the data folder.
@@ -32,11 +31,6 @@ const NODE_FILE: &str = "IDENTITY";
 const FILE_BYTES_MAX: u64 = 1024;
 /// The mode bit that lets every user read a file.
 const READABLE_BY_ALL: u32 = 0o004;
-/// Pause before asking the cluster for its id again.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a worker that knows its cluster waits for a node at its start. Its local tasks may be due.
-const KNOWN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a stand-alone worker did not start.
 #[derive(Debug, thiserror::Error)]
@@ -58,20 +52,7 @@ pub enum StandaloneError {
     /// The folder has foreign files, and no worker has used it.
     #[error("{} is not empty; a worker needs a folder of its own", .0.display())]
     NotEmpty(PathBuf),
-    /// The folder belongs to another cluster.
-    #[error(
-        "{dir} belongs to a worker of cluster {known}, the nodes of --join are cluster {found}; join the old one, or start with an empty folder",
-        dir = dir.display()
-    )]
-    OtherCluster {
-        /// The folder.
-        dir: PathBuf,
-        /// Cluster id that is stored in the folder.
-        known: String,
-        /// Cluster id that the nodes report.
-        found: String,
-    },
-    /// An address is not acceptable, or there are no credentials.
+    /// There are no credentials.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// Other users have access to the folder.
@@ -142,17 +123,12 @@ impl Folder {
         known.ok().flatten().unwrap_or_default()
     }
 
-    /// Checks that the folder belongs to `cluster`. If the folder has no cluster id yet, stores this id in it.
-    fn bind_to_cluster(&self, cluster: &str) -> Result<(), StandaloneError> {
-        let path = self.dir.join(CLUSTER_FILE);
-        let failed = |source| StandaloneError::Folder { path: path.clone(), source };
-        match read(&path).map_err(failed)? {
-            Some(known) if known == cluster => Ok(()),
-            Some(known) => {
-                Err(StandaloneError::OtherCluster { dir: self.dir.clone(), known, found: cluster.to_owned() })
-            }
-            None => write(&self.dir, CLUSTER_FILE, format!("{cluster}\n")).map_err(failed),
+    /// Stores the id of the folder's cluster, unless the folder has one. From then on, the leaders of other clusters refuse the worker.
+    fn bind_to_cluster(&self, cluster: &str) -> io::Result<()> {
+        if read(&self.dir.join(CLUSTER_FILE))?.is_none() {
+            write(&self.dir, CLUSTER_FILE, format!("{cluster}\n"))?;
         }
+        Ok(())
     }
 }
 
@@ -211,26 +187,26 @@ async fn store_cluster_id(folder: Arc<Folder>, mut status: watch::Receiver<Worke
     if let Some(cluster) = named.ok().and_then(|status| status.engine.cluster.clone())
         && let Err(error) = folder.bind_to_cluster(&cluster)
     {
-        tracing::error!(%error, "the cluster of the folder was not noted");
+        tracing::error!(dir = %folder.dir.display(), %error, "the cluster of the folder was not noted");
     }
 }
 
-/// A stand-alone worker that has opened its data folder, but has not started yet.
+/// A running stand-alone worker.
 #[derive(Debug)]
 pub struct StandaloneWorker {
     config: WorkerConfig,
-    folder: Folder,
-    credentials: Credentials,
-    client: Client,
+    worker: WorkerHandle,
+    tracer: Tracer,
+    _folder: Arc<Folder>,
 }
 
 impl StandaloneWorker {
-    /// Opens the data folder, and loads the credentials.
+    /// Opens the data folder, loads the credentials, and starts the worker. Does not wait for the cluster.
     ///
     /// # Errors
-    /// Fails if the folder, the credentials or an address cannot be used. The error says how to fix the problem.
-    pub fn open(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
-        let folder = Folder::open(&config.data_dir, &config.name)?;
+    /// Fails if the folder, the credentials or the journal cannot be used. The error says how to fix the problem.
+    pub fn start(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
+        let folder = Arc::new(Folder::open(&config.data_dir, &config.name)?);
         config.name.clone_from(&folder.name);
         for file in config.token_file.iter().chain([&config.mail.password_file]) {
             if fs::metadata(file).is_ok_and(|meta| meta.mode() & READABLE_BY_ALL != 0) {
@@ -238,27 +214,6 @@ impl StandaloneWorker {
             }
         }
         let credentials = credentials(config.token_file.as_deref(), config.cluster_key_file.as_deref())?;
-        let client = Client::builder().endpoints(&config.join).credentials(credentials.clone());
-        Ok(Self { client: client.build()?, config, folder, credentials })
-    }
-
-    /// Returns the configuration. If no worker name was configured, the result contains the generated name that is stored in the data
-    /// folder.
-    pub fn config(&self) -> &WorkerConfig {
-        &self.config
-    }
-
-    /// Starts the worker. If the data folder has no cluster id yet, first waits until a node reports the id.
-    ///
-    /// # Errors
-    /// Fails if the folder belongs to another cluster, or if the worker cannot be started.
-    pub async fn start(self) -> Result<RunningWorker, StandaloneError> {
-        let limit = if self.folder.cluster().is_empty() { Duration::MAX } else { KNOWN_CLUSTER_TIMEOUT };
-        if let Ok(Some(cluster)) = tokio::time::timeout(limit, self.fetch_cluster_id()).await {
-            self.folder.bind_to_cluster(&cluster)?;
-        }
-        let Self { config, folder, credentials, .. } = self;
-        let folder = Arc::new(folder);
         let known = folder.clone();
         let mut join = config.join.clone();
         // Begin at a random address, so that workers that start together do not all contact the same node first.
@@ -293,41 +248,14 @@ impl StandaloneWorker {
         };
         let worker = Worker::start(options, credentials)?;
         tokio::spawn(store_cluster_id(folder.clone(), worker.status()));
-        Ok(RunningWorker { config, worker, tracer, _folder: folder })
+        Ok(Self { config, worker, tracer, _folder: folder })
     }
 
-    /// Asks the nodes for the cluster's id, and retries until a node replies. Returns `None` if the worker's access token lacks the right
-    /// to ask. If the data folder already stores a cluster id, this method tries only once and returns `None` on failure. Such a worker
-    /// must not wait, because it may have runs to adopt from before its restart. Whenever the result is `None`, the leader checks the id
-    /// later.
-    async fn fetch_cluster_id(&self) -> Option<String> {
-        let mut silent = false;
-        loop {
-            match self.client.status().await {
-                Ok(status) if !status.cluster.is_empty() => return Some(status.cluster),
-                Err(e) if e.refusal() == Some(v1::FailureKind::Denied) => return None,
-                _ if !self.folder.cluster().is_empty() => return None,
-                // Log only the first unsuccessful try, because the wait can be long.
-                Ok(_) if !silent => tracing::info!("the nodes have not formed a cluster yet; waiting for it"),
-                Err(e) if !silent => tracing::warn!(error = %e, "no node of --join answers; trying until one does"),
-                _ => {}
-            }
-            silent = true;
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+    /// Returns the configuration, with the generated name if no name was configured.
+    pub fn config(&self) -> &WorkerConfig {
+        &self.config
     }
-}
 
-/// A running stand-alone worker.
-#[derive(Debug)]
-pub struct RunningWorker {
-    config: WorkerConfig,
-    worker: WorkerHandle,
-    tracer: Tracer,
-    _folder: Arc<Folder>,
-}
-
-impl RunningWorker {
     /// Returns a channel with the worker's current status and all later updates.
     pub fn status(&self) -> watch::Receiver<WorkerStatus> {
         self.worker.status()
@@ -356,8 +284,8 @@ mod tests {
         folder.bind_to_cluster("c1").unwrap();
         folder.bind_to_cluster("c1").unwrap();
         assert_eq!(folder.cluster(), "c1");
-        let other = folder.bind_to_cluster("c2").unwrap_err().to_string();
-        assert!(other.contains("cluster c1") && other.contains("cluster c2"), "{other}");
+        folder.bind_to_cluster("c2").unwrap();
+        assert_eq!(folder.cluster(), "c1");
         drop(folder);
         assert_eq!(Folder::open(&path, "").unwrap().name, name, "made once");
         assert_eq!(Folder::open(&path, "other").unwrap().name, "other", "what is said wins");

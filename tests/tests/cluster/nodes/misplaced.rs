@@ -91,7 +91,7 @@ async fn check_node_reports_refusal(cluster: &mut Cluster, stray: usize, seen: u
 }
 
 #[test]
-fn worker_with_folder_of_another_cluster_exits_with_advice() {
+fn worker_with_folder_of_another_cluster_is_refused_with_advice() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut other = Cluster::new(Plan::nodes(1)).await?;
         let (here, there) = (cluster.nodes[0].status().await?.cluster, other.nodes[0].status().await?.cluster);
@@ -104,16 +104,19 @@ fn worker_with_folder_of_another_cluster_exits_with_advice() {
         let mut stray = Worker::new(&other, "a1", &[]);
         stray.data.clone_from(&worker.data);
         stray.start(&mut other)?;
-        let status = stray.wait_for_exit(&mut other, EVENT_TIMEOUT).await?;
-        let log = stray.log();
-        ensure!(status.code() == Some(1), "ended with {status}: {log}");
-        for part in [&here, &there, "join the old one", "empty folder"] {
-            ensure!(log.contains(part), "expected {part:?} in: {log}");
-        }
-        ensure!(!log.contains("panicked"), "{log}");
+        eventually("the worker logs the refusal", EVENT_TIMEOUT, async || {
+            let log = stray.log();
+            for part in [here.as_str(), there.as_str(), "its own cluster", "empty folder"] {
+                ensure!(log.contains(part), "expected {part:?} in: {log}");
+            }
+            ensure!(!log.contains("panicked"), "{log}");
+            Ok(())
+        })
+        .await?;
         let workers = other.json(&["workers"]).await?;
         ensure!(crate::rows(&workers)?.iter().all(|worker| worker["name"] != "a1"), "{workers}");
-        // The folder is unchanged.
+        stray.kill9(&mut other).await?;
+        // The folder still belongs to its cluster.
         worker.start(cluster)?;
         wait_for_connected_worker(cluster).await
     });
