@@ -51,15 +51,14 @@ mod tests;
 use attempt::AttemptRunner;
 use detached::DetachedAttempts;
 use executors::{
-    BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
-    MailOptions, NodeQueueExecutor, StepServer,
+    BaseEnvironment, CommandExecutor, ContainerExecutor, Executor, Executors, HttpExecutor, KubernetesExecutor,
+    MailExecutor, MailOptions, StepServer,
 };
 use host::LocalAttemptHost;
 use journal::{Journal, JournalError, JournalOptions};
 use output::{OutputLimits, OutputStore};
 use sched_client::worker::driver::run_worker_loop;
 use sched_client::worker::link::{Dialer, GrpcDialer};
-use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::run::queue::NODE_QUEUE;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, NodeId};
@@ -69,19 +68,19 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use supervisor_client::{ContainmentError, ProcessContainment, SupervisorManager};
+use supervisor_client::{ProcessContainment, SupervisorManager};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use traces::Tracer;
 
 /// Default time between asking an attempt to end and killing it.
-pub const GRACE_DEFAULT: Duration = Duration::from_secs(5);
+const GRACE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Options of a worker.
 pub struct WorkerOptions {
     /// Name, unique in the cluster.
     pub name: String,
-    /// Maximum number of concurrent attempts, from 1 to [`WORKER_SLOTS_MAX`].
+    /// Maximum number of concurrent attempts, from 1 to [`sched_core::limits::WORKER_SLOTS_MAX`].
     pub slots: u32,
     /// Labels by which tasks can select this worker.
     pub labels: BTreeMap<String, String>,
@@ -98,10 +97,6 @@ pub struct WorkerOptions {
     pub nodes: watch::Receiver<Vec<String>>,
     /// Source of the wall clock time and the time since boot.
     pub clock: WorkerClock,
-    /// Amount of output to keep.
-    pub output: OutputLimits,
-    /// Time between asking an attempt to end and killing it.
-    pub grace: Duration,
     /// Path of the supervisor program: see [`supervisor_client::supervisor_program_path`].
     pub supervisor: PathBuf,
     /// The mechanism, such as a cgroup, with which supervisors keep a run's processes from escaping.
@@ -113,7 +108,7 @@ pub struct WorkerOptions {
     /// Records a trace span for each attempt.
     pub tracer: Tracer,
     /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this executor.
-    pub node_tasks: Option<NodeQueueExecutor>,
+    pub node_tasks: Option<Arc<dyn Executor>>,
 }
 
 /// Settings that control how a worker restricts and isolates tasks.
@@ -141,12 +136,9 @@ pub enum WorkerError {
     /// The worker's journal cannot be used.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// The number of slots is out of range.
-    #[error("{0} slots; a worker has 1 to {WORKER_SLOTS_MAX}")]
-    Slots(u32),
     /// The configured process containment, such as a cgroup, is not available.
-    #[error(transparent)]
-    NotHeld(#[from] ContainmentError),
+    #[error("{0}")]
+    NotHeld(String),
 }
 
 /// The state of a worker, for status pages and metrics.
@@ -170,7 +162,7 @@ impl Worker {
     /// soon as it knows a node's address, and retries for ever.
     ///
     /// # Errors
-    /// Fails if the folder or the journal cannot be used, or if the number of slots is out of range.
+    /// Fails if the folder or the journal cannot be used.
     pub fn start(
         options: WorkerOptions,
         credentials: impl Into<WorkerCredentials>,
@@ -186,9 +178,6 @@ fn start(
     step_dialer: Option<GrpcDialer>,
     journal: JournalOptions,
 ) -> Result<WorkerHandle, WorkerError> {
-    if !(1..=WORKER_SLOTS_MAX).contains(&options.slots) {
-        return Err(WorkerError::Slots(options.slots));
-    }
     // Make the path absolute, because supervisors run in a different working directory.
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
     let dir_error = |source| WorkerError::Dir { dir: dir.clone(), source };
@@ -198,7 +187,7 @@ fn start(
     let outside = Arc::new(DetachedAttempts::open(&dir).map_err(dir_error)?);
     let (adopted, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
-    let output = OutputStore::open(output_dir.clone(), options.output, options.clock.clone());
+    let output = OutputStore::open(output_dir.clone(), OutputLimits::default(), options.clock.clone());
     let output = output.map_err(|source| WorkerError::Dir { dir: output_dir, source })?;
     let is_root = rustix::process::geteuid().is_root();
     let rules = options.tasks.rules.with_cluster_defaults(options.tasks.is_local && !is_root);
@@ -221,7 +210,8 @@ fn start(
         }
     }
     let users = CommandUsers::new(folders, rules.allow_users.clone(), is_root);
-    let supervision = SupervisorManager::new(options.supervisor, &dir, options.grace, options.containment)?;
+    let supervision = SupervisorManager::new(options.supervisor, &dir, GRACE_DEFAULT, options.containment)
+        .map_err(WorkerError::NotHeld)?;
     let cluster = options.mail.cluster.clone();
     let clock = options.clock;
     let (known_cluster, cluster_id) = watch::channel(String::new());
@@ -248,7 +238,7 @@ fn start(
         },
         output,
         clock: clock.clone(),
-        grace: options.grace,
+        grace: GRACE_DEFAULT,
         rules,
         outside,
         tracer: options.tracer,

@@ -5,11 +5,9 @@
 //! cluster.
 
 use crate::config::WorkerConfig;
-use crate::output::OutputLimits;
 use crate::traces::Tracer;
 use crate::{
-    GRACE_DEFAULT, TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
-    supervisor_client,
+    TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus, supervisor_client,
 };
 use sched_client::{ClientError, Credentials};
 use std::fs::{self, File, TryLockError};
@@ -231,8 +229,6 @@ impl StandaloneWorker {
             dir: folder.dir.join("worker"),
             nodes,
             clock: WorkerClock::system(),
-            output: OutputLimits::default(),
-            grace: GRACE_DEFAULT,
             supervisor: supervisor_client::supervisor_program_path(),
             containment: config.containment,
             tasks: TaskOptions {

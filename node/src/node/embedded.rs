@@ -7,11 +7,8 @@ use crate::shared::SharedNodeState;
 use crate::{backup, clock};
 use sched_raft::Role;
 use sched_storage::DataDir;
-use sched_worker::executors::NodeQueueExecutor;
-use sched_worker::output::OutputLimits;
 use sched_worker::{
-    GRACE_DEFAULT, TaskOptions, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions,
-    WorkerStatus,
+    TaskOptions, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
 };
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -48,14 +45,12 @@ impl EmbeddedWorker {
             dir: data.worker_dir(),
             nodes,
             clock: WorkerClock::new(clock::time_since_boot, clock::wall_clock_now),
-            output: OutputLimits::default(),
-            grace: GRACE_DEFAULT,
             supervisor,
             containment: shared.config.containment,
             mail: shared.mail_options(),
             tasks: task_options(shared),
             tracer: shared.tracer.clone(),
-            node_tasks: Some(NodeQueueExecutor(Arc::new(backup::task::ClusterTaskExecutor(Arc::downgrade(shared))))),
+            node_tasks: Some(Arc::new(backup::task::ClusterTaskExecutor(Arc::downgrade(shared)))),
         };
         let keys = shared.keys.clone();
         let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));

@@ -151,7 +151,7 @@ pub struct Executors {
     /// Runs Kubernetes Jobs.
     pub kubernetes: KubernetesExecutor,
     /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this executor.
-    pub node: Option<NodeQueueExecutor>,
+    pub node: Option<Arc<dyn Executor>>,
 }
 
 impl Executor for Executors {
@@ -171,7 +171,7 @@ impl Executor for Executors {
                 written::copy_log(output, move |copier| self.kubernetes.run(job, action, stop, copier)).boxed()
             }
             Action::Worker(_) => match &self.node {
-                Some(node) => node.0.execute(job, stop, output),
+                Some(node) => node.execute(job, stop, output),
                 None => {
                     let reason = "this worker serves no queue: a run of a queue is for a remote worker";
                     async move { Outcome::failure(reason) }.boxed()
@@ -180,10 +180,6 @@ impl Executor for Executors {
         }
     }
 }
-
-/// Executes the tasks of the queue [`NODE_QUEUE`](sched_core::run::queue::NODE_QUEUE).
-#[derive(Clone)]
-pub struct NodeQueueExecutor(pub Arc<dyn Executor>);
 
 /// Waits until the cluster's id is known, and returns it. If the worker stops first, returns a stopped outcome as the error.
 async fn wait_for_cluster_id(cluster: &watch::Receiver<String>) -> Result<String, Outcome> {

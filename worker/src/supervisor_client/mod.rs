@@ -54,11 +54,6 @@ const IDLE_MAX: usize = 32;
 /// Timeout for sending a process description that does not fit into the socket's buffer.
 const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Error that says why the configured process containment, such as a cgroup, cannot be used.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct ContainmentError(String);
-
 /// Starts supervisors. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct SupervisorManager(Arc<Inner>);
@@ -115,13 +110,8 @@ impl SupervisorManager {
     ///
     /// # Errors
     /// Fails if the requested kind of cgroup cannot be used.
-    pub fn new(
-        program: PathBuf,
-        dir: &Path,
-        grace: Duration,
-        containment: ProcessContainment,
-    ) -> Result<Self, ContainmentError> {
-        let cgroups = Cgroups::create_for_worker(containment, dir).map_err(ContainmentError)?;
+    pub fn new(program: PathBuf, dir: &Path, grace: Duration, containment: ProcessContainment) -> Result<Self, String> {
+        let cgroups = Cgroups::create_for_worker(containment, dir)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         match &cgroups {
             Some(cgroups) => tracing::info!(cgroup = %cgroups.dir().display(), "processes of runs are held by cgroups"),

@@ -317,8 +317,6 @@ pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<
         dir: dir.to_owned(),
         nodes,
         clock: clock(),
-        output: OutputLimits::default(),
-        grace: GRACE,
         supervisor: supervisor_program(),
         containment: ProcessContainment::default(),
         mail: MailOptions::default(),
