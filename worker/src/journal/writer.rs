@@ -37,7 +37,7 @@ pub(super) enum Writer {
         thread: Option<JoinHandle<()>>,
     },
     /// For tests: commands are executed on the caller's thread.
-    Inline(Mutex<Option<Box<FileWriter>>>),
+    Inline(Mutex<Box<FileWriter>>),
 }
 
 /// Executes commands on the journal file. Stops writing after the first error.
@@ -50,7 +50,7 @@ impl Writer {
     pub(super) fn start(file: JournalFile, events: UnboundedSender<Event>, inline: bool) -> io::Result<Self> {
         let mut scribe = FileWriter { file: Some(file), events };
         if inline {
-            return Ok(Writer::Inline(Mutex::new(Some(Box::new(scribe)))));
+            return Ok(Writer::Inline(Mutex::new(Box::new(scribe))));
         }
         let queue = Arc::new(Queue::default());
         let orders = queue.clone();
@@ -75,11 +75,7 @@ impl Writer {
                     queue.wake.notify_one();
                 }
             }
-            Writer::Inline(scribe) => {
-                if let Some(scribe) = scribe.lock().as_mut() {
-                    scribe.execute(vec![order]);
-                }
-            }
+            Writer::Inline(scribe) => scribe.lock().execute(vec![order]),
         }
     }
 
@@ -95,7 +91,7 @@ impl Writer {
                     tracing::error!("the thread that writes the journal has failed");
                 }
             }
-            Writer::Inline(scribe) => *scribe.get_mut() = None,
+            Writer::Inline(scribe) => scribe.get_mut().file = None,
         }
     }
 }
@@ -127,56 +123,38 @@ fn wait_for_commands(queue: &Queue) -> Option<Vec<WriterCommand>> {
 
 impl FileWriter {
     fn execute(&mut self, orders: Vec<WriterCommand>) {
-        let mut records = Vec::with_capacity(orders.len());
-        for order in orders {
-            match order {
-                WriterCommand::Write(record) => records.push(record),
-                WriterCommand::Renew => {
-                    self.append(std::mem::take(&mut records));
-                    self.replace_with_new_journal();
-                }
-            }
-        }
-        self.append(records);
-    }
-
-    fn append(&mut self, records: Vec<Record>) {
-        let Some(file) = self.file.as_mut().filter(|_| !records.is_empty()) else {
-            return;
-        };
-        match file.append(records) {
-            Ok(marks) => {
-                let written = Event::Written(marks, file.state());
-                self.notify(written);
-            }
-            Err(e) => self.fail(&e),
-        }
-    }
-
-    fn replace_with_new_journal(&mut self) {
-        let Some(file) = &mut self.file else { return };
-        match file.replace_with_new_journal() {
-            Ok(()) => {
-                // Record the nonce with which the worker will open its next session.
-                self.append(vec![Record::Opening { number: rand::random() }]);
-                if let Some(file) = &self.file {
-                    self.notify(Event::Renewed(file.state()));
-                }
-            }
-            Err(e) => self.fail(&e),
-        }
-    }
-
-    /// Closes the file for good, and reports the error. Nothing more may be appended, because the file's contents are unknown after a
-    /// failed write or sync.
-    fn fail(&mut self, error: &io::Error) {
-        self.file = None;
-        tracing::error!(error = %error, "the worker's journal cannot be written: the worker takes no more work");
-        self.notify(Event::JournalFailed(error.to_string()));
-    }
-
-    fn notify(&self, event: Event) {
         // Sending fails only if the worker has ended, and then nobody needs the event.
-        let _ = self.events.send(event);
+        let notify = |event| drop(self.events.send(event));
+        if let Some(file) = &mut self.file
+            && let Err(error) = execute_on(file, orders, notify)
+        {
+            // Nothing more may be appended, because the file's contents are unknown after a failed write or sync.
+            self.file = None;
+            tracing::error!(%error, "the worker's journal cannot be written: the worker takes no more work");
+            notify(Event::JournalFailed(error.to_string()));
+        }
     }
+}
+
+fn execute_on(file: &mut JournalFile, orders: Vec<WriterCommand>, notify: impl Fn(Event)) -> io::Result<()> {
+    let append = |file: &mut JournalFile, records: Vec<Record>| -> io::Result<()> {
+        if !records.is_empty() {
+            notify(Event::Written(file.append(records)?, file.state()));
+        }
+        Ok(())
+    };
+    let mut records = Vec::with_capacity(orders.len());
+    for order in orders {
+        match order {
+            WriterCommand::Write(record) => records.push(record),
+            WriterCommand::Renew => {
+                append(file, std::mem::take(&mut records))?;
+                file.replace_with_new_journal()?;
+                // Record the nonce with which the worker will open its next session.
+                append(file, vec![Record::Opening { number: rand::random() }])?;
+                notify(Event::Renewed(file.state()));
+            }
+        }
+    }
+    append(file, records)
 }
