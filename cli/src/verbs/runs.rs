@@ -11,7 +11,7 @@ use crate::flags::request_field_usage_error;
 use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::localize_instants};
 use futures::StreamExt as _;
-use sched_client::{ClientError, LogsQuery, WaitOutcome, v1};
+use sched_client::{ClientError, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
@@ -256,8 +256,13 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
         Some(worker) => child_on_worker(cluster, run, worker).await?,
         None => run,
     };
-    let mut chunks =
-        cluster.client.logs(LogsQuery { run, attempt: args.attempt, offset: 0, tail: args.tail, follow: args.follow });
+    let mut chunks = cluster.client.logs(v1::LogsRequest {
+        run: Some(to_wire::run_id(run)),
+        attempt: args.attempt.unwrap_or(0),
+        offset: 0,
+        tail: args.tail,
+        follow: args.follow,
+    });
     let mut filter = output::is_terminal().then(TerminalFilter::default);
     let mut expected = None;
     while let Some(chunk) = chunks.next().await {

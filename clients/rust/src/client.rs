@@ -6,7 +6,6 @@
 use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
-use crate::logs::{self, LogStream, LogsQuery};
 use crate::request::{Page, Submission, WaitOutcome, caller_request_key, generate_request_key};
 use bytes::Bytes;
 use prost::Message as _;
@@ -219,11 +218,6 @@ impl Client {
     pub async fn run(&self, run: RunId) -> Result<v1::GetRunReply, ClientError> {
         let run = Some(to_wire::run_id(run));
         self.call(v1::GetRunRequest { run }).await
-    }
-
-    /// Reads the output of a run, and follows it if requested. After a change of leader, the stream continues where it was.
-    pub fn logs(&self, of: LogsQuery) -> LogStream {
-        logs::open_stream(self.caller.clone(), of)
     }
 
     /// Waits until a task has ended, or until `timeout` has passed.

@@ -50,7 +50,7 @@ pub use builder::ClientBuilder;
 pub use call::Options;
 pub use client::Client;
 pub use error::{ClientError, NodeError};
-pub use logs::{LogStream, LogsQuery};
+pub use logs::LogStream;
 pub use request::{Page, Submission, Update, WaitOutcome, task};
 pub use sched_proto::v1;
 pub use sched_trust::Credentials;

@@ -1,7 +1,7 @@
 //! A client keeps its promises while leaders change, answers are lost, and nodes hang or talk nonsense.
 
 use futures::StreamExt as _;
-use sched_client::{Client, ClientError, LogsQuery, Options, Submission, task, v1};
+use sched_client::{Client, ClientError, Options, Submission, task, v1};
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::Schedule;
@@ -353,7 +353,8 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
         let chunk = Ok(v1::LogsChunk { offset, data, attempt: 1, end, ..Default::default() });
         Ok(if end { vec![chunk] } else { vec![chunk, Err(tonic::Status::unavailable("broken"))] })
     });
-    let mut logs = client(&cluster).logs(LogsQuery { follow: true, ..LogsQuery::for_run(RUN) });
+    let run = Some(sched_proto::convert::to_wire::run_id(RUN));
+    let mut logs = client(&cluster).logs(v1::LogsRequest { run, follow: true, ..Default::default() });
     let mut read = Vec::new();
     while let Some(chunk) = logs.next().await {
         let chunk = chunk.expect("goes on");
@@ -368,7 +369,8 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
 async fn output_of_an_unknown_run_is_refused_once() {
     let cluster = accepting_cluster(1);
     cluster.inject_node_faults(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no run"))]);
-    let mut logs = client(&cluster).logs(LogsQuery::for_run(RUN));
+    let run = Some(sched_proto::convert::to_wire::run_id(RUN));
+    let mut logs = client(&cluster).logs(v1::LogsRequest { run, ..Default::default() });
     assert!(logs.next().await.expect("an answer").expect_err("no such run").is_not_found());
     assert!(logs.next().await.is_none());
 }
