@@ -18,14 +18,14 @@ pub(super) async fn run_workers_command(cluster: &CommandContext, verb: Option<W
             cluster.print(&workers[..], view::format_worker_table)
         }
         Some(WorkersVerb::Drain { worker, note, wait }) => {
-            cluster.client.drain_worker(&worker, &note).await?;
+            cluster.client.call(v1::DrainWorkerRequest { request: None, worker: worker.clone(), note }).await?;
             if wait {
                 wait_until_drained(cluster, &worker).await?;
             }
             cluster.print(&WorkerDrainView { worker, drained: true }, |now| format!("{} drained\n", now.worker))
         }
         Some(WorkersVerb::Undrain { worker }) => {
-            cluster.client.undrain_worker(&worker).await?;
+            cluster.client.call(v1::UndrainWorkerRequest { request: None, worker: worker.clone() }).await?;
             cluster
                 .print(&WorkerDrainView { worker, drained: false }, |now| format!("{} gets runs again\n", now.worker))
         }

@@ -36,7 +36,6 @@ mod calendars;
 mod definitions;
 mod maintenance;
 mod pages;
-mod workers;
 
 impl Client {
     /// Returns the time limits for a call. They depend on the client's options and on whether the call is expected to be slow.

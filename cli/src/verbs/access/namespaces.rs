@@ -54,11 +54,16 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
             (None, None) => rules_to_wire(&NamespaceRules::default()),
         };
         let rules = apply_flags(args, old)?;
-        let set = cluster.client.set_namespace(&args.name, rules.clone(), Some(generation));
-        match set.await {
+        let request = v1::SetNamespaceRequest {
+            request: None,
+            name: args.name.clone(),
+            rules: Some(rules.clone()),
+            generation: Some(generation),
+        };
+        match cluster.client.call(request).await {
             Err(error) if attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
-            generation => {
-                let generation = generation?;
+            reply => {
+                let generation = reply?.generation;
                 warn_of_shared_users(&args.name, &rules, &known);
                 let now = v1::Namespace { name: args.name.clone(), rules: Some(rules), generation };
                 return cluster.print_one(&now, view::format_namespace_table);

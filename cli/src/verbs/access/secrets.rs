@@ -37,8 +37,15 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
         return Err(CliError::usage("the value is empty; to delete the secret: schedcli secret delete"));
     }
     let (name, namespace) = (&args.name, cluster.global.namespace());
-    let hosts = (!args.hosts.is_empty()).then(|| args.hosts.clone());
-    let version = cluster.client.set_secret(namespace, name, value, hosts).await?;
+    let hosts = (!args.hosts.is_empty()).then(|| v1::AllowList { names: args.hosts.clone() });
+    let request = v1::SetSecretRequest {
+        request: None,
+        namespace: namespace.to_owned(),
+        name: name.clone(),
+        value: value.into(),
+        hosts,
+    };
+    let version = cluster.client.call(request).await?.version;
     let changed = ChangedSecretView { name: name.clone(), namespace: namespace.to_owned(), version };
     cluster.print(&changed, |changed| format!("{} has version {}\n", changed.name, changed.version))
 }

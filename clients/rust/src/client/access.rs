@@ -1,4 +1,4 @@
-//! Calls about access: tokens, rules of namespaces, secrets and the audit log.
+//! Calls about access: tokens and the audit log.
 
 use super::Client;
 use crate::call::CallLimits;
@@ -38,49 +38,6 @@ impl Client {
         let reply: v1::LoginReply = self.call(request).await?;
         let record = reply.token.ok_or_else(|| self.protocol_error("the answer to a login has no token"))?;
         Ok((Token::new(cluster, record.id, secret), record))
-    }
-
-    /// Sets all rules of a namespace, and returns its generation (version number). If `generation` is given, it must match the current
-    /// generation. A namespace without rules has generation 0.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a rule is invalid, the generation does not match, the caller is not an admin, or no node responds.
-    pub async fn set_namespace(
-        &self,
-        name: &str,
-        rules: v1::NamespaceRules,
-        generation: Option<u64>,
-    ) -> Result<u64, ClientError> {
-        validate::validate_name("namespace", name)?;
-        let request = v1::SetNamespaceRequest { request: None, name: name.to_owned(), rules: Some(rules), generation };
-        let reply = self.call(request).await?;
-        Ok(reply.generation)
-    }
-
-    /// Sets a secret, and returns its version. The value cannot be read back through any call. If `hosts` names any hosts, HTTP tasks may
-    /// send the secret only to these hosts.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the value is too large, the caller has no access to the namespace, or no node responds.
-    pub async fn set_secret(
-        &self,
-        namespace: &str,
-        name: &str,
-        value: impl Into<Bytes>,
-        hosts: Option<Vec<String>>,
-    ) -> Result<u64, ClientError> {
-        validate::validate_name("name", name)?;
-        let request = v1::SetSecretRequest {
-            request: None,
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            value: value.into(),
-            hosts: hosts.map(|names| v1::AllowList { names }),
-        };
-        let reply = self.call(request).await?;
-        Ok(reply.version)
     }
 
     /// Reads a page of the audit log. If there is no entry to return yet, this waits up to `request.wait_ms` for a new entry.
