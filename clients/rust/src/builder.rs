@@ -75,18 +75,18 @@ impl ClientBuilder {
     ///
     /// Fails if no credentials are found, if the address list is empty or too long, or if an address is invalid.
     pub fn build(self) -> Result<Client, ClientError> {
-        let credentials = resolve_credentials(self.credentials)?;
-        let addresses = endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?;
-        let targets = KnownNodes::new(addresses, credentials);
         let options = self.options;
+        let (addresses, credentials) = self.resolve()?;
+        let targets = KnownNodes::new(addresses, credentials);
         Ok(Client { caller: Arc::new(RetryingCaller { targets, options, budget: RetryBudget::new() }) })
     }
-}
 
-/// Returns the given credentials. If `given` is `None`, looks for credentials in the environment and in the default files.
-pub(crate) fn resolve_credentials(given: Option<Credentials>) -> Result<Credentials, ClientError> {
-    match given {
-        Some(credentials) => Ok(credentials),
-        None => Ok(Credentials::find(&|name| std::env::var_os(name), None)?),
+    /// Returns the addresses and the credentials. Looks in the environment and in the default files for those that were not set.
+    pub(crate) fn resolve(self) -> Result<(Vec<String>, Credentials), ClientError> {
+        let credentials = match self.credentials {
+            Some(credentials) => credentials,
+            None => Credentials::find(&|name| std::env::var_os(name), None)?,
+        };
+        Ok((endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?, credentials))
     }
 }

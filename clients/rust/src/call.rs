@@ -121,7 +121,7 @@ impl RetryingCaller {
                         }
                     }
                     AttemptOutcome::Foreign => foreign += 1,
-                    AttemptOutcome::Untrusted(reason) => untrusted.push((target.address.to_string(), reason)),
+                    AttemptOutcome::Untrusted(reason) => untrusted.push((target.address.clone(), reason)),
                 }
             }
             if untrusted.len() == asked.len()
@@ -242,7 +242,7 @@ impl RetryingCaller {
     /// Builds the error for a malformed reply. The error names the currently preferred node as the sender.
     pub(crate) fn protocol_error(&self, problem: String) -> ClientError {
         let targets = self.targets.in_preferred_order();
-        let endpoint = targets.first().map(|target| target.address.to_string());
+        let endpoint = targets.first().map(|target| target.address.clone());
         ClientError::Protocol { endpoint: endpoint.unwrap_or_default(), problem }
     }
 
@@ -274,7 +274,7 @@ impl CallLimits {
 
 impl AttemptHistory {
     fn record_error(&mut self, target: &KnownNode, what: String) {
-        let endpoint = target.address.to_string();
+        let endpoint = target.address.clone();
         match self.said.iter_mut().find(|said| said.endpoint == endpoint) {
             Some(said) => said.what = what,
             None => self.said.push(NodeError { endpoint, what }),

@@ -6,7 +6,6 @@
 use crate::error::ClientError;
 use sched_proto::rpc::Stub;
 use sched_trust::{Credentials, Token, TrustAnchor};
-use std::fmt;
 use std::time::Duration;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -29,39 +28,24 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Size of the HTTP/2 receive window. It is large enough to receive a page of tasks or a log chunk without a window update.
 const RECEIVE_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// The address of a node, `host:port`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Address {
-    /// The `host:port` string. Two addresses refer to the same node if this string is equal.
-    pub(crate) authority: String,
-}
-
-impl Address {
-    /// Reads `host:port`, `host` or `https://host:port`.
-    pub(crate) fn parse(text: &str) -> Result<Self, ClientError> {
-        let bad = |problem: &str| ClientError::Endpoint {
-            endpoint: text.chars().take(100).collect(),
-            problem: problem.to_owned(),
-        };
-        let trimmed = text.trim();
-        if trimmed.starts_with("http://") {
-            return Err(bad("leave out http://, because nodes always use TLS"));
-        }
-        let authority = trimmed.strip_prefix("https://").unwrap_or(trimmed).trim_end_matches('/');
-        // The last colon starts a port only if no `]` follows it, because an IPv6 address has colons inside its brackets.
-        let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
-        let authority = if has_port { authority.to_owned() } else { format!("{authority}:{PORT_DEFAULT}") };
-        if sched_proto::metadata::is_address(&authority) {
-            Ok(Self { authority })
-        } else {
-            Err(bad("expected HOST:PORT, for example 127.0.0.1:7400"))
-        }
+/// Reads `host:port`, `host` or `https://host:port`, and returns `host:port`.
+pub(crate) fn parse_address(text: &str) -> Result<String, ClientError> {
+    let bad = |problem: &str| ClientError::Endpoint {
+        endpoint: text.chars().take(100).collect(),
+        problem: problem.to_owned(),
+    };
+    let trimmed = text.trim();
+    if trimmed.starts_with("http://") {
+        return Err(bad("leave out http://, because nodes always use TLS"));
     }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.authority)
+    let authority = trimmed.strip_prefix("https://").unwrap_or(trimmed).trim_end_matches('/');
+    // The last colon starts a port only if no `]` follows it, because an IPv6 address has colons inside its brackets.
+    let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
+    let authority = if has_port { authority.to_owned() } else { format!("{authority}:{PORT_DEFAULT}") };
+    if sched_proto::metadata::is_address(&authority) {
+        Ok(authority)
+    } else {
+        Err(bad("expected HOST:PORT, for example 127.0.0.1:7400"))
     }
 }
 
@@ -70,7 +54,7 @@ impl fmt::Display for Address {
 pub(crate) fn resolve_addresses(
     given: Option<&[String]>,
     credentials: &Credentials,
-) -> Result<Vec<Address>, ClientError> {
+) -> Result<Vec<String>, ClientError> {
     let variable = std::env::var(ENDPOINT_VARIABLE).unwrap_or_default();
     let texts: Vec<&str> = match given {
         Some(given) => given.iter().map(String::as_str).collect(),
@@ -84,7 +68,7 @@ pub(crate) fn resolve_addresses(
             problem: format!("{} addresses given, expected 1 to {ADDRESSES_MAX}", texts.len()),
         });
     }
-    texts.into_iter().map(Address::parse).collect()
+    texts.into_iter().map(parse_address).collect()
 }
 
 /// A connection to a node, authenticated with the caller's token. It connects at the first call and reconnects after each disconnect,
@@ -99,12 +83,12 @@ pub(crate) struct Connection {
 pub(crate) type Service = InterceptedService<Channel, BearerInterceptor>;
 
 impl Connection {
-    pub(crate) fn new(address: &Address, credentials: &Credentials) -> Result<Self, ClientError> {
+    pub(crate) fn new(address: &str, credentials: &Credentials) -> Result<Self, ClientError> {
         let token = credentials.token()?;
         let trusted = TrustAnchor::Cluster(token.cluster);
-        let endpoint = sched_trust::endpoint(&address.authority, trusted, None, CONNECT_TIMEOUT);
+        let endpoint = sched_trust::endpoint(address, trusted, None, CONNECT_TIMEOUT);
         let endpoint = endpoint
-            .map_err(|error| ClientError::Endpoint { endpoint: address.to_string(), problem: error.to_string() })?;
+            .map_err(|error| ClientError::Endpoint { endpoint: address.to_owned(), problem: error.to_string() })?;
         let channel = endpoint
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
@@ -163,17 +147,17 @@ mod tests {
             ("[::1]", "[::1]:7400"),
             ("https://[::1]:9", "[::1]:9"),
         ] {
-            assert_eq!(Address::parse(text).expect(text).to_string(), expected);
+            assert_eq!(parse_address(text).expect(text), expected);
         }
     }
 
     #[test]
     fn invalid_address_is_refused_with_an_example() {
         for text in ["", "https://", "ftp://x:1", "a:b", "a/b", "a b", "a:0", "a:70000"] {
-            let error = Address::parse(text).expect_err(text).to_string();
+            let error = parse_address(text).expect_err(text).to_string();
             assert!(error.contains("127.0.0.1:7400"), "{text}: {error}");
         }
-        let plain = Address::parse("http://node:7400").expect_err("not TLS").to_string();
+        let plain = parse_address("http://node:7400").expect_err("not TLS").to_string();
         assert!(plain.contains("leave out http://"), "{plain}");
     }
 }

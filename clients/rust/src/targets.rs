@@ -3,7 +3,7 @@
 //! All calls of a client share what they learn about the nodes. Once one call finds that a node is down, the other calls need not wait for
 //! that node. The client learns only from the results of calls, and does not probe nodes in the background.
 
-use crate::endpoint::{Address, Connection};
+use crate::endpoint::Connection;
 use crate::error::ClientError;
 use parking_lot::Mutex;
 use sched_trust::{Credentials, Token};
@@ -20,14 +20,14 @@ const LEARNED_LEADERS_MAX: usize = 16;
 /// A node that the client knows, with its connection and its recent reachability.
 #[derive(Debug)]
 pub(crate) struct KnownNode {
-    pub(crate) address: Address,
+    pub(crate) address: String,
     credentials: Arc<Credentials>,
     connection: Mutex<Option<Arc<Connection>>>,
     suspect_until: Mutex<Option<Instant>>,
 }
 
 impl KnownNode {
-    fn new(address: Address, credentials: Arc<Credentials>) -> Self {
+    fn new(address: String, credentials: Arc<Credentials>) -> Self {
         Self { address, credentials, connection: Mutex::new(None), suspect_until: Mutex::new(None) }
     }
 
@@ -87,7 +87,7 @@ struct RoutingState {
 }
 
 impl KnownNodes {
-    pub(crate) fn new(addresses: Vec<Address>, credentials: Credentials) -> Self {
+    pub(crate) fn new(addresses: Vec<String>, credentials: Credentials) -> Self {
         let credentials = Arc::new(credentials);
         let mut given: Vec<Arc<KnownNode>> = Vec::new();
         for address in addresses {
@@ -122,12 +122,11 @@ impl KnownNodes {
     /// Records which node is the leader. Returns that node, or `None` if it was recently unreachable.
     pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<KnownNode>> {
         let mut known = self.known.lock();
-        let same = |target: &&Arc<KnownNode>| target.address.authority == authority;
+        let same = |target: &&Arc<KnownNode>| target.address == authority;
         let target = match self.given.iter().chain(&known.learned).find(same) {
             Some(target) => target.clone(),
             None => {
-                let address = Address { authority: authority.to_owned() };
-                let target = Arc::new(KnownNode::new(address, self.credentials.clone()));
+                let target = Arc::new(KnownNode::new(authority.to_owned(), self.credentials.clone()));
                 if known.learned.len() >= LEARNED_LEADERS_MAX {
                     known.learned.remove(0);
                 }
@@ -171,12 +170,12 @@ mod tests {
     use sched_trust::{Fingerprint, Secret};
 
     fn targets(list: &[&str]) -> KnownNodes {
-        let addresses = list.iter().map(|text| Address::parse(text).expect("address"));
+        let addresses = list.iter().map(|text| (*text).to_owned());
         KnownNodes::new(addresses.collect(), sched_fake::credentials())
     }
 
     fn order(targets: &KnownNodes) -> Vec<String> {
-        targets.in_preferred_order().iter().map(|target| target.address.authority.clone()).collect()
+        targets.in_preferred_order().iter().map(|target| target.address.clone()).collect()
     }
 
     #[test]
@@ -221,7 +220,7 @@ mod tests {
         write(1);
         let variable = |name: &str| (name == "SCHED_TOKEN_FILE").then(|| file.clone().into_os_string());
         let credentials = Credentials::find(&variable, None).expect("a file");
-        let address = Address::parse("a:1").expect("address");
+        let address = "a:1".to_owned();
         let target = KnownNode::new(address, Arc::new(credentials));
         let first = target.connection().expect("a token");
         assert!(!target.reload_token(&first), "the same token");

@@ -70,8 +70,8 @@ pub use crate::clock::WorkerClock;
 pub use credentials::WorkerCredentials;
 pub use job::{HandlerResult, IntoHandlerResult, Job};
 
+use crate::builder::ClientBuilder;
 use crate::error::ClientError;
-use crate::{builder, endpoint};
 use attempt::Handler;
 use futures::FutureExt as _;
 use host::HandlerHost;
@@ -95,13 +95,8 @@ const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 /// Configures and runs a remote worker. See the [module](self).
 #[derive(Clone, Debug)]
 pub struct Worker {
-    queues: BTreeSet<String>,
-    endpoints: Option<Vec<String>>,
-    credentials: Option<Credentials>,
-    name: Option<String>,
-    slots: u32,
-    prefetch: u32,
-    labels: BTreeMap<String, String>,
+    identity: Identity,
+    client: ClientBuilder,
     grace: Duration,
     shutdown_timeout: Duration,
 }
@@ -109,14 +104,22 @@ pub struct Worker {
 impl Worker {
     /// Creates a worker that executes the runs of `queue`, one at a time.
     pub fn new(queue: impl Into<String>) -> Self {
-        Self {
-            queues: BTreeSet::from([queue.into()]),
-            endpoints: None,
-            credentials: None,
-            name: None,
+        let queue: String = queue.into();
+        let identity = Identity {
+            // Truncate the queue's name to leave room for the suffix.
+            name: format!("{queue:.48}-{:016x}", rand::random::<u64>()),
+            node: None,
             slots: 1,
             prefetch: 0,
             labels: BTreeMap::new(),
+            queues: BTreeSet::from([queue]),
+            pause_factor: rand::random_range(0.5..1.0),
+            dedicated: false,
+            temporary: false,
+        };
+        Self {
+            identity,
+            client: ClientBuilder::default(),
             grace: STOP_GRACE_PERIOD_DEFAULT,
             shutdown_timeout: SHUTDOWN_TIMEOUT_DEFAULT,
         }
@@ -125,7 +128,7 @@ impl Worker {
     /// Adds another queue to serve, up to 32 in total. [`Job::queue`] returns the queue that a job came from.
     #[must_use]
     pub fn queue(mut self, queue: impl Into<String>) -> Self {
-        self.queues.insert(queue.into());
+        self.identity.queues.insert(queue.into());
         self
     }
 
@@ -135,9 +138,9 @@ impl Worker {
     pub fn endpoints<I>(mut self, endpoints: I) -> Self
     where
         I: IntoIterator,
-        I::Item: Into<String>,
+        I::Item: AsRef<str>,
     {
-        self.endpoints = Some(endpoints.into_iter().map(Into::into).collect());
+        self.client = self.client.endpoints(endpoints);
         self
     }
 
@@ -145,7 +148,7 @@ impl Worker {
     /// names.
     #[must_use]
     pub fn credentials(mut self, credentials: impl Into<Credentials>) -> Self {
-        self.credentials = Some(credentials.into());
+        self.client = self.client.credentials(credentials);
         self
     }
 
@@ -153,14 +156,14 @@ impl Worker {
     /// random number.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
+        self.identity.name = name.into();
         self
     }
 
     /// Sets the maximum number of concurrent runs, 1 to 10,000.
     #[must_use]
     pub fn slots(mut self, slots: u32) -> Self {
-        self.slots = slots;
+        self.identity.slots = slots;
         self
     }
 
@@ -169,14 +172,14 @@ impl Worker {
     /// idle worker, and a run with a higher priority does not overtake it.
     #[must_use]
     pub fn prefetch(mut self, runs: u32) -> Self {
-        self.prefetch = runs;
+        self.identity.prefetch = runs;
         self
     }
 
     /// Adds a label to the worker. Tasks select workers by their labels (`--require`, `--prefer`).
     #[must_use]
     pub fn label(mut self, label: impl Into<String>, value: impl Into<String>) -> Self {
-        self.labels.insert(label.into(), value.into());
+        self.identity.labels.insert(label.into(), value.into());
         self
     }
 
@@ -233,12 +236,9 @@ impl Worker {
         F: Future + Send + 'static,
         F::Output: IntoHandlerResult,
     {
-        let (given, credentials) = (self.endpoints.clone(), self.credentials.clone());
-        let (grace, shutdown_timeout) = (self.grace, self.shutdown_timeout);
-        let identity = self.into_identity()?;
-        let credentials = builder::resolve_credentials(credentials)?;
-        let addresses = endpoint::resolve_addresses(given.as_deref(), &credentials)?;
-        let endpoints = addresses.into_iter().map(|address| address.authority).collect();
+        let Self { identity, client, grace, shutdown_timeout } = self;
+        check_identity(&identity)?;
+        let (endpoints, credentials) = client.resolve()?;
         let handler: Handler = Arc::new(move |job| handler(job).map(IntoHandlerResult::into_handler_result).boxed());
         let mut handlers = HandlerHost::new(handler, identity.queues.clone(), grace, shutdown_timeout, leave.boxed());
         let clock = WorkerClock::system();
@@ -247,43 +247,23 @@ impl Worker {
         driver::run_worker_loop(engine, &clock, &GrpcDialer::new(credentials), &mut handlers).await;
         Ok(())
     }
+}
 
-    fn into_identity(self) -> Result<Identity, ClientError> {
-        for queue in &self.queues {
-            validate::validate_name("queue", queue)?;
-        }
-        check_count("queues", self.queues.len(), WORKER_QUEUES_MAX)?;
-        if !(1..=WORKER_SLOTS_MAX).contains(&self.slots) {
-            let problem = format!("{}; expected 1 to {WORKER_SLOTS_MAX}", self.slots);
-            return Err(Rejection::invalid("slots", problem).into());
-        }
-        if self.prefetch > WORKER_PREFETCH_MAX {
-            let problem = format!("{}; expected 0 to {WORKER_PREFETCH_MAX}", self.prefetch);
-            return Err(Rejection::invalid("prefetch", problem).into());
-        }
-        check_count("labels", self.labels.len(), LABELS_MAX)?;
-        for (label, value) in &self.labels {
-            validate::validate_name("labels", label)?;
-            validate::validate_text("labels", value)?;
-        }
-        let first = self.queues.first().cloned().unwrap_or_default();
-        let name = self.name.unwrap_or_else(|| {
-            let mark: u64 = rand::random();
-            // The default worker name is the first queue's name plus a random suffix. Truncate the queue's name to leave room for the
-            // suffix.
-            format!("{}-{mark:016x}", first.chars().take(48).collect::<String>())
-        });
-        validate::validate_name("worker", &name)?;
-        Ok(Identity {
-            name,
-            node: None,
-            slots: self.slots,
-            prefetch: self.prefetch,
-            labels: self.labels,
-            queues: self.queues,
-            pause_factor: rand::random_range(0.5..1.0),
-            dedicated: false,
-            temporary: false,
-        })
+fn check_identity(Identity { name, slots, prefetch, labels, queues, .. }: &Identity) -> Result<(), Rejection> {
+    for queue in queues {
+        validate::validate_name("queue", queue)?;
     }
+    check_count("queues", queues.len(), WORKER_QUEUES_MAX)?;
+    if !(1..=WORKER_SLOTS_MAX).contains(slots) {
+        return Err(Rejection::invalid("slots", format!("{slots}; expected 1 to {WORKER_SLOTS_MAX}")));
+    }
+    if *prefetch > WORKER_PREFETCH_MAX {
+        return Err(Rejection::invalid("prefetch", format!("{prefetch}; expected 0 to {WORKER_PREFETCH_MAX}")));
+    }
+    check_count("labels", labels.len(), LABELS_MAX)?;
+    for (label, value) in labels {
+        validate::validate_name("labels", label)?;
+        validate::validate_text("labels", value)?;
+    }
+    validate::validate_name("worker", name)
 }

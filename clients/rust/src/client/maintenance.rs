@@ -34,9 +34,8 @@ impl Client {
             return ClientError::Refused(failure);
         }
         let asked = self.caller.targets.in_preferred_order();
-        let said = asked
-            .first()
-            .map(|target| NodeError { endpoint: target.address.to_string(), what: describe_status(status) });
+        let said =
+            asked.first().map(|target| NodeError { endpoint: target.address.clone(), what: describe_status(status) });
         ClientError::Unreachable { waited: began.elapsed(), said: said.into_iter().collect(), outcome_unknown: false }
     }
 }

@@ -43,7 +43,7 @@ impl Client {
                     Err(_) => "no answer".to_owned(),
                 };
                 target.mark_unreachable();
-                let endpoint = target.address.to_string();
+                let endpoint = target.address.clone();
                 said.retain(|other: &NodeError| other.endpoint != endpoint);
                 said.push(NodeError { endpoint, what });
             }
