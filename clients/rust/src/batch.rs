@@ -28,17 +28,8 @@ impl Client {
         &self,
         submissions: &[Submission],
     ) -> Result<Vec<Result<v1::TaskReply, ClientError>>, ClientError> {
-        let mut results: Vec<Option<Result<v1::TaskReply, ClientError>>> = Vec::with_capacity(submissions.len());
         let mut items = Vec::with_capacity(submissions.len());
-        for submission in submissions {
-            match submission.to_wire() {
-                Ok(item) => {
-                    items.push(item);
-                    results.push(None);
-                }
-                Err(error) => results.push(Some(Err(error))),
-            }
-        }
+        let checked = Vec::from_iter(submissions.iter().map(|task| task.to_wire().map(|item| items.push(item))));
         let mut replies = Vec::with_capacity(items.len());
         let mut rest = items.as_slice();
         while !rest.is_empty() {
@@ -56,10 +47,8 @@ impl Client {
             rest = after;
         }
         let mut replies = replies.into_iter();
-        let in_order = |result: Option<_>| {
-            result.or_else(|| replies.next()).unwrap_or_else(|| Err(self.protocol_error("an item has no result")))
-        };
-        Ok(results.into_iter().map(in_order).collect())
+        let mut next_reply = || replies.next().unwrap_or_else(|| Err(self.protocol_error("an item has no result")));
+        Ok(checked.into_iter().map(|checked| checked.and_then(|()| next_reply())).collect())
     }
 
     async fn submit_batch(
