@@ -4,15 +4,16 @@ use super::job::{AttemptOutput, HandlerResult, Job};
 use super::stop::{StopCause, StopRequester, StopUrgency};
 use crate::clock;
 use futures::future::BoxFuture;
-use sched_core::limits::RESULT_BYTES_MAX;
+use sched_core::limits::{OUTPUT_TAIL_BYTES_MAX, RESULT_BYTES_MAX};
 use sched_core::run::queue::storable_result;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 
 /// Time to wait for a handler to end after it was aborted. A handler that still blocks its thread after this time is abandoned.
 const HANDLER_ABORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +61,8 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
     }
     let returned = ended.and_then(|ended| join_result_to_handler_result(ended, run, token));
     let (verdict, result) = decide_verdict(returned, stopper.cause(), left_behind);
-    let output_tail = output.finish();
+    output.send_modify(|output| output.buffer.end());
+    let output_tail = output.borrow().buffer.tail(OUTPUT_TAIL_BYTES_MAX).to_vec();
     RunResult { output_tail, result, ..RunResult::new(verdict, started_at, clock::wall_time()) }
 }
 
@@ -83,7 +85,7 @@ fn join_result_to_handler_result(
 
 /// Waits until the handler must be aborted. It first waits for a stop request, which comes from a user or from an exceeded limit, and then
 /// for the end of the grace period.
-async fn wait_until_overdue(stopper: &StopRequester, output: &AttemptOutput, limits: HandlerTimeLimits) {
+async fn wait_until_overdue(stopper: &StopRequester, output: &watch::Sender<AttemptOutput>, limits: HandlerTimeLimits) {
     let mut signal = stopper.signal();
     tokio::select! {
         () = signal.wait_for_urgency(StopUrgency::Terminate) => {}
@@ -93,24 +95,27 @@ async fn wait_until_overdue(stopper: &StopRequester, output: &AttemptOutput, lim
     let _ = timeout(limits.grace, signal.wait_for_urgency(StopUrgency::Kill)).await;
 }
 
-/// Waits until the time limit or the progress timeout is reached. A limit so large that it overflows the clock is never reached.
-async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> StopCause {
-    let after = |start: Instant, limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
-    let over_at = after(Instant::now(), limits.time);
-    loop {
-        let silent_at = after(output.last_progress_at(), limits.progress);
-        let Some(next) = over_at.into_iter().chain(silent_at).min() else {
-            return std::future::pending().await;
-        };
-        sleep_until(next).await;
-        match (limits.time, limits.progress) {
-            (Some(limit), _) if over_at == Some(next) => return StopCause::TimeLimit(limit),
-            // Compute the deadline again, because a progress report during the sleep postpones it.
-            (_, Some(limit)) if after(output.last_progress_at(), limits.progress) <= Some(next) => {
-                return StopCause::NoProgress(limit);
-            }
-            _ => {}
+/// Waits until the time limit or the progress timeout is reached.
+async fn wait_for_limit(output: &watch::Sender<AttemptOutput>, limits: HandlerTimeLimits) -> StopCause {
+    let over = async {
+        let limit = limits.time?;
+        sleep(limit).await;
+        Some(StopCause::TimeLimit(limit))
+    };
+    let silent = async {
+        let limit = limits.progress?;
+        let mut silence = Duration::ZERO;
+        while silence < limit {
+            sleep(limit.saturating_sub(silence)).await;
+            silence = output.borrow().progressed_at.map_or(limit, |at| at.elapsed());
         }
+        Some(StopCause::NoProgress(limit))
+    };
+    tokio::select! {
+        biased;
+        Some(cause) = over => cause,
+        Some(cause) = silent => cause,
+        else => std::future::pending().await,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::attempt::{self, Handler, HandlerTimeLimits};
 use super::driver::{WorkerHost, output_error_chunk};
-use super::job::{AttemptOutput, Job, JobInfo, PendingProgress};
+use super::job::{AttemptOutput, Job, JobInfo, read_chunk};
 use super::memory::MemoryJournal;
 use super::stop::StopRequester;
 use crate::clock;
@@ -16,8 +16,9 @@ use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 /// Minimum interval between reports of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,7 +30,9 @@ struct StartedAttempt {
     run: RunId,
     attempt: u32,
     stopper: StopRequester,
-    output: Arc<AttemptOutput>,
+    output: watch::Receiver<AttemptOutput>,
+    /// Time of the newest progress that the leader has got.
+    reported: Option<Instant>,
 }
 
 /// Runs the handlers of a remote worker. It keeps the worker's journal and the handlers' output in memory.
@@ -44,7 +47,6 @@ pub(super) struct HandlerHost {
     tasks: JoinSet<(AttemptToken, RunResult)>,
     running: BTreeMap<AttemptToken, StartedAttempt>,
     ended: VecDeque<StartedAttempt>,
-    pending_progress: Arc<PendingProgress>,
     progress_at: Instant,
     progress_due: bool,
 }
@@ -67,7 +69,6 @@ impl HandlerHost {
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
             ended: VecDeque::new(),
-            pending_progress: Arc::default(),
             progress_at: Instant::now(),
             progress_due: false,
         }
@@ -102,12 +103,13 @@ impl HandlerHost {
         let Action::Worker(action) = job.action.clone() else { return };
         let token = job.token;
         let stopper = StopRequester::new();
-        let output = Arc::new(AttemptOutput::new(job.token, self.pending_progress.clone()));
+        let output = watch::Sender::new(AttemptOutput::default());
         let running = StartedAttempt {
             run: job.run,
             attempt: job.attempt_number,
             stopper: stopper.clone(),
-            output: output.clone(),
+            output: output.subscribe(),
+            reported: None,
         };
         self.running.insert(job.token, running);
         let limits = HandlerTimeLimits {
@@ -145,7 +147,7 @@ impl WorkerHost for HandlerHost {
                 }
             }
             // The new stream may lead to a new leader, so send the progress of all attempts again.
-            EngineCommand::Opened => self.running.keys().for_each(|token| self.pending_progress.insert(*token)),
+            EngineCommand::Opened => self.running.values_mut().for_each(|running| running.reported = None),
             EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }
@@ -157,7 +159,7 @@ impl WorkerHost for HandlerHost {
         tokio::select! {
             // Join errors need no handling, because these tokio tasks are aborted only when the worker itself ends.
             Some(Ok((token, result))) = self.tasks.join_next() => self.finish_attempt(token, result),
-            () = self.pending_progress.wait(self.progress_at) => {
+            () = sleep_until(self.progress_at), if !self.running.is_empty() => {
                 self.progress_at = Instant::now() + PROGRESS_INTERVAL;
                 self.progress_due = true;
                 Event::Tick
@@ -175,7 +177,7 @@ impl WorkerHost for HandlerHost {
         let is_wanted =
             |known: &&StartedAttempt| known.run == run && [0, known.attempt].contains(&request.attempt_number);
         match self.running.values().chain(&self.ended).filter(is_wanted).max_by_key(|known| known.attempt) {
-            Some(found) => found.output.clone().read(request, found.attempt).boxed(),
+            Some(found) => read_chunk(found.output.clone(), request, found.attempt).boxed(),
             None => ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed(),
         }
     }
@@ -184,11 +186,11 @@ impl WorkerHost for HandlerHost {
         if !std::mem::take(&mut self.progress_due) {
             return Vec::new();
         }
-        let pending_progress = self.pending_progress.take().into_iter();
-        let newest = pending_progress.filter_map(|token| {
-            let running = self.running.get(&token)?;
-            let (percent, message) = running.output.latest_progress()?;
-            Some(pb::Progress { attempt: Some(attempt_to_wire(running.run, token)), percent, message })
+        let newest = self.running.iter_mut().filter_map(|(token, running)| {
+            let output = running.output.borrow();
+            let is_new = std::mem::replace(&mut running.reported, output.progressed_at) != output.progressed_at;
+            let attempt = Some(attempt_to_wire(running.run, *token));
+            is_new.then(|| pb::Progress { attempt, percent: output.percent, message: output.message.clone() })
         });
         newest.collect()
     }

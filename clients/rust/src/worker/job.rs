@@ -3,33 +3,28 @@
 use super::output::OutputBuffer;
 use super::stop::{StopCause, StopSignal, StopUrgency};
 use bytes::Bytes;
-use parking_lot::Mutex;
-use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use sched_core::task::trace::TraceContext;
 use sched_core::{AttemptToken, RunId, Timestamp};
 use sched_proto::action::WorkerAction;
 use sched_proto::worker as pb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
 /// Maximum time that a read request waits for more output.
 const READ_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Largest chunk of output.
-const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
 /// One attempt of a run, as its handler sees it. Clones refer to the same attempt.
 #[derive(Clone, Debug)]
 pub struct Job {
     pub(super) info: Arc<JobInfo>,
     pub(super) stop: StopSignal,
-    pub(super) output: Arc<AttemptOutput>,
+    pub(super) output: watch::Sender<AttemptOutput>,
 }
 
 /// The data of an attempt that does not change while it runs.
@@ -133,13 +128,13 @@ impl Job {
     /// Calling this often is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is capped at 100, and
     /// the message is truncated to 4 KiB.
     pub fn report_progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
-        self.output.report_progress(percent.into(), message.into());
+        self.output.send_modify(|output| output.report_progress(percent.into(), message.into()));
     }
 
     /// Writes a line of output, which `schedcli logs` shows. While the attempt runs, up to the last 64 KiB of output are kept. When it
     /// ends, the last 16 KiB are stored with the run.
     pub fn log(&self, line: impl AsRef<str>) {
-        self.output.log(line.as_ref());
+        self.output.send_modify(|output| output.buffer.push_line(line.as_ref()));
     }
 
     /// Whether the handler has been asked to stop.
@@ -226,132 +221,41 @@ impl<T: IntoHandlerResult, E: fmt::Display> IntoHandlerResult for Result<T, E> {
     }
 }
 
-/// The attempts whose newest progress has not been sent to the leader yet.
-#[derive(Debug, Default)]
-pub(super) struct PendingProgress {
-    tokens: Mutex<BTreeSet<AttemptToken>>,
-    any: Notify,
-}
-
-impl PendingProgress {
-    /// Marks an attempt as having unsent progress.
-    pub(super) fn insert(&self, token: AttemptToken) {
-        self.tokens.lock().insert(token);
-        self.any.notify_one();
-    }
-
-    /// Waits until some attempt has unsent progress, and then sleeps until the instant `until`. Cancel-safe.
-    pub(super) async fn wait(&self, until: Instant) {
-        while self.tokens.lock().is_empty() {
-            self.any.notified().await;
-        }
-        sleep_until(until).await;
-    }
-
-    /// Removes and returns the attempts with unsent progress.
-    pub(super) fn take(&self) -> BTreeSet<AttemptToken> {
-        std::mem::take(&mut *self.tokens.lock())
-    }
-}
-
 /// The newest progress and the output of an attempt.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct AttemptOutput {
-    token: AttemptToken,
-    pending_progress: Arc<PendingProgress>,
-    inner: Mutex<AttemptOutputState>,
-    /// Notified when the output has grown or ended.
-    written: Notify,
-}
-
-#[derive(Debug)]
-struct AttemptOutputState {
-    progress: Option<(Option<u32>, String)>,
-    /// Time of the last progress report, or the attempt's start time if there has been no report yet.
-    progressed_at: Instant,
-    output: OutputBuffer,
+    pub(super) percent: Option<u32>,
+    pub(super) message: String,
+    /// Time of the last progress report, if there was one.
+    pub(super) progressed_at: Option<Instant>,
+    pub(super) buffer: OutputBuffer,
 }
 
 impl AttemptOutput {
-    pub(super) fn new(token: AttemptToken, pending_progress: Arc<PendingProgress>) -> Self {
-        Self {
-            token,
-            pending_progress,
-            inner: Mutex::new(AttemptOutputState {
-                progress: None,
-                progressed_at: Instant::now(),
-                output: OutputBuffer::default(),
-            }),
-            written: Notify::new(),
-        }
+    fn report_progress(&mut self, percent: Option<u32>, message: String) {
+        self.percent = percent.map(|percent| percent.min(100));
+        let prefix = self.percent.map(|percent| format!("{percent} % ")).unwrap_or_default();
+        self.buffer.push_line(&(prefix + &message));
+        self.message = message;
+        self.progressed_at = Some(Instant::now());
     }
+}
 
-    fn report_progress(&self, percent: Option<u32>, message: String) {
-        let percent = percent.map(|percent| percent.min(100));
-        {
-            let mut inner = self.inner.lock();
-            let line = match (percent, message.as_str()) {
-                (None, message) => message.to_owned(),
-                (Some(percent), "") => format!("{percent} %"),
-                (Some(percent), message) => format!("{percent} % {message}"),
-            };
-            inner.output.push_line(&line);
-            inner.progress = Some((percent, message));
-            inner.progressed_at = Instant::now();
-        }
-        self.written.notify_waiters();
-        self.pending_progress.insert(self.token);
-    }
-
-    fn log(&self, line: &str) {
-        self.inner.lock().output.push_line(line);
-        self.written.notify_waiters();
-    }
-
-    /// Returns the newest progress.
-    pub(super) fn latest_progress(&self) -> Option<(Option<u32>, String)> {
-        self.inner.lock().progress.clone()
-    }
-
-    /// Returns the time of the last progress report, or the attempt's start time if there has been no report yet.
-    pub(super) fn last_progress_at(&self) -> Instant {
-        self.inner.lock().progressed_at
-    }
-
-    /// Marks the output as complete, and returns its tail, which is stored with the run.
-    pub(super) fn finish(&self) -> Vec<u8> {
-        let tail = {
-            let output = &mut self.inner.lock().output;
-            output.end();
-            output.tail(OUTPUT_TAIL_BYTES_MAX).to_vec()
-        };
-        self.written.notify_waiters();
-        tail
-    }
-
-    /// Reads a chunk of output. If there is no output at the requested offset yet, this waits up to `request.wait_ms` for more.
-    pub(super) async fn read(self: Arc<Self>, request: pb::OutputRequest, attempt_number: u32) -> pb::OutputChunk {
-        let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
-        let limit = match usize::try_from(request.limit).unwrap_or(usize::MAX) {
-            0 => CHUNK_BYTES_MAX,
-            limit => limit.min(CHUNK_BYTES_MAX),
-        };
-        let mut written = pin!(self.written.notified());
-        loop {
-            // Register for the notification before reading, so that no write in between is missed.
-            written.as_mut().enable();
-            let chunk = self.inner.lock().output.read(request.offset, limit);
-            if !chunk.data.is_empty() || chunk.end || timeout_at(until, written.as_mut()).await.is_err() {
-                return pb::OutputChunk {
-                    request: request.request,
-                    status: pb::OutputStatus::Ok.into(),
-                    attempt_number,
-                    ..chunk
-                };
-            }
-            written.set(self.written.notified());
-        }
-    }
+/// Reads a chunk of output. If there is no output at the requested offset yet, this waits up to `request.wait_ms` for more.
+pub(super) async fn read_chunk(
+    mut output: watch::Receiver<AttemptOutput>,
+    request: pb::OutputRequest,
+    attempt_number: u32,
+) -> pb::OutputChunk {
+    let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+    let mut chunk = pb::OutputChunk::default();
+    let has_news = |output: &AttemptOutput| {
+        chunk = output.buffer.read(request.offset, limit);
+        chunk.end || !chunk.data.is_empty()
+    };
+    let wait = Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
+    let _ = timeout(wait, output.wait_for(has_news)).await;
+    pb::OutputChunk { request: request.request, status: pb::OutputStatus::Ok.into(), attempt_number, ..chunk }
 }
 
 #[cfg(test)]
@@ -374,14 +278,10 @@ mod tests {
 
     #[test]
     fn progress_reports_of_one_attempt_are_coalesced() {
-        let pending_progress = Arc::new(PendingProgress::default());
-        let token = AttemptToken { index: 3, position: 1 };
-        let output = AttemptOutput::new(token, pending_progress.clone());
+        let mut output = AttemptOutput::default();
         for percent in 0..200 {
             output.report_progress(Some(percent), "x".into());
         }
-        assert_eq!(pending_progress.take(), BTreeSet::from([token]));
-        assert_eq!(pending_progress.take(), BTreeSet::new());
-        assert_eq!(output.latest_progress(), Some((Some(100), "x".into())), "there is nothing beyond 100");
+        assert_eq!((output.percent, output.message.as_str()), (Some(100), "x"), "there is nothing beyond 100");
     }
 }
