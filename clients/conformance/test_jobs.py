@@ -1,11 +1,12 @@
 """What a job library adds to the protocol."""
 
 import json
+import subprocess
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from clusters import SOON, eventually
+from clusters import BINARIES, SOON, eventually
 from drivers import LIBRARIES, Application, DriverError
 from fault_proxy import FaultProxy
 
@@ -264,6 +265,22 @@ def test_only_listed_errors_are_retried_and_a_job_can_choose_the_delay(app: Appl
     run = app.wait_for_end(chosen, "FAILED")
     assert run["attempts"] == 3 and run["reason"].startswith("TypeError in ")
     assert (app.run(listed)["state"], app.run(listed)["attempts"]) == ("PENDING", 1)
+
+
+def test_logs_say_when_the_output_of_one_attempt_is_gone(app: Application) -> None:
+    def message(run: str, attempt: int) -> str:
+        command = [str(BINARIES / "schedcli"), "--endpoint", app.cluster.endpoints, "logs", run, "--attempt", str(attempt)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=60, start_new_session=True).stderr
+
+    worker = app.start_worker()
+    with_steps = app.client.enqueue("steps", {"tag": "a", "program": [{"sleep": "nap", "for": "1s"}]})
+    retried = app.client.enqueue("picky", {"error": "retry"})
+    app.wait_for_end(retried, "FAILED")
+    newest = app.wait_for_end(with_steps, "FINISHED")["attempts"]
+    assert "all attempts" in message(with_steps, 1) and "all attempts" in message(with_steps, newest)
+    assert "the newest is attempt 3" in message(retried, 4)
+    worker.stop()
+    eventually("the worker has left", lambda: "has left the cluster" in message(retried, 1))
 
 
 def test_state_and_progress_are_found_by_key(app: Application) -> None:

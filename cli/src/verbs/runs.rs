@@ -273,6 +273,9 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
                 chunk.offset - expected
             ));
         }
+        if chunk.all_attempts && args.attempt.is_some() {
+            output::print_message("schedcli: this is the output of all attempts; no worker keeps this one apart");
+        }
         if chunk.tail_only && expected.is_none() {
             if chunk.data.is_empty() {
                 output::print_hint("no output");

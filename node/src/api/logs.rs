@@ -62,7 +62,7 @@ pub(crate) async fn stream_attempt_output(
         return Err(status::invalid_field("run", problem));
     }
     if call.attempt > run.attempts_count {
-        let text = format!("attempt {} of run {id}, which has had {}", call.attempt, run.attempts_count);
+        let text = format!("attempt {} of run {id} (the newest is attempt {})", call.attempt, run.attempts_count);
         return Err(status::not_found(text));
     }
     let (tx, rx) = mpsc::channel(BUFFERED_CHUNKS_MAX);
@@ -102,11 +102,7 @@ struct Reader {
 enum OutputPiece {
     Chunk(OutputChunk),
     /// The output stored in the run's record. It is used if the worker has no output or is unreachable.
-    Record {
-        output: Bytes,
-        /// Whether `output` may be incomplete: it is empty, or only the end of a longer output.
-        tail_only: bool,
-    },
+    Record(LogsChunk),
     /// No output yet.
     Nothing,
 }
@@ -115,7 +111,7 @@ impl Reader {
     /// Sends all output from an offset on.
     async fn send_from_offset(&self, attempt: u32, mut offset: u64) -> Result<(), Status> {
         if attempt == 0 {
-            return self.send(0, offset, Bytes::new(), true, false).await;
+            return self.send(LogsChunk { offset, end: true, ..Default::default() }).await;
         }
         loop {
             match self.read(attempt, offset, self.follow).await? {
@@ -124,19 +120,21 @@ impl Reader {
                     // Without `follow`, an empty chunk means that all current output was read.
                     let end = chunk.end || (!self.follow && chunk.data.is_empty());
                     if end || !chunk.data.is_empty() {
-                        self.forward(attempt, chunk, end).await;
+                        self.forward(attempt, chunk, end).await?;
                     }
                     if end {
                         return Ok(());
                     }
                 }
-                OutputPiece::Record { output, tail_only } => {
-                    let from = usize::try_from(offset).unwrap_or(usize::MAX).min(output.len());
-                    let rest = if tail_only && offset > 0 { Bytes::new() } else { output.slice(from..) };
-                    return self.send(attempt, offset, rest, true, tail_only).await;
+                OutputPiece::Record(record) => {
+                    let size = record.data.len();
+                    let from = if record.tail_only && offset > 0 { size } else { offset.min(size as u64) as usize };
+                    return self.send(LogsChunk { attempt, offset, data: record.data.slice(from..), ..record }).await;
                 }
                 OutputPiece::Nothing if self.follow => {}
-                OutputPiece::Nothing => return self.send(attempt, offset, Bytes::new(), true, false).await,
+                OutputPiece::Nothing => {
+                    return self.send(LogsChunk { attempt, offset, end: true, ..Default::default() }).await;
+                }
             }
         }
     }
@@ -165,49 +163,34 @@ impl Reader {
                         break;
                     }
                 }
-                OutputPiece::Record { output, tail_only } => {
-                    let from = output.len().saturating_sub(usize::try_from(bytes).unwrap_or(usize::MAX));
-                    let offset = if tail_only { 0 } else { from as u64 };
-                    return self.send(attempt, offset, output.slice(from..), true, tail_only).await;
+                OutputPiece::Record(record) => {
+                    let from = record.data.len().saturating_sub(bytes as usize);
+                    let offset = if record.tail_only { 0 } else { from as u64 };
+                    return self.send(LogsChunk { attempt, offset, data: record.data.slice(from..), ..record }).await;
                 }
                 OutputPiece::Nothing => break,
             }
         }
         let ended = ended || !self.follow;
         if kept.is_empty() {
-            self.send(attempt, offset, Bytes::new(), ended, false).await?;
+            self.send(LogsChunk { attempt, offset, end: ended, ..Default::default() }).await?;
         }
         while let Some(chunk) = kept.pop_front() {
-            self.forward(attempt, chunk, ended && kept.is_empty()).await;
+            self.forward(attempt, chunk, ended && kept.is_empty()).await?;
         }
         if ended { Ok(()) } else { self.send_from_offset(attempt, offset).await }
     }
 
     /// Passes a worker's chunk on to the reader.
-    async fn forward(&self, attempt: u32, chunk: OutputChunk, end: bool) {
-        let chunk = LogsChunk {
-            offset: chunk.offset,
-            data: chunk.data,
-            attempt,
-            end,
-            tail_only: false,
-            line: chunk.line,
-            times: chunk.times,
-        };
-        // Ignore a send error, because `stream_attempt_output` detects a disconnected reader.
-        let _ = self.tx.send(Ok(chunk)).await;
+    async fn forward(&self, attempt: u32, chunk: OutputChunk, end: bool) -> Result<(), Status> {
+        let OutputChunk { offset, data, line, times, .. } = chunk;
+        self.send(LogsChunk { offset, data, attempt, end, line, times, ..Default::default() }).await
     }
 
-    async fn send(&self, attempt: u32, offset: u64, data: Bytes, end: bool, tail_only: bool) -> Result<(), Status> {
-        let chunk = LogsChunk {
-            offset,
-            data,
-            attempt,
-            end,
-            tail_only,
-            line: (offset == 0 && !tail_only).into(),
-            times: Vec::new(),
-        };
+    async fn send(&self, mut chunk: LogsChunk) -> Result<(), Status> {
+        if chunk.offset == 0 && !chunk.tail_only {
+            chunk.line = 1;
+        }
         // Ignore a send error, because `stream_attempt_output` detects a disconnected reader.
         let _ = self.tx.send(Ok(chunk)).await;
         Ok(())
@@ -246,16 +229,22 @@ impl Reader {
             let newest = attempt == run.attempts_count;
             // An attempt has ended if its run is no longer assigned to a worker session.
             let live = newest && run.state.current_attempt_and_session().is_some();
-            let bytes_max = run.output_tail_bytes_max();
+            let all_attempts = run.steps.is_some() && run.attempts_count > 1;
+            let is_in_record = newest || all_attempts;
+            let record = || {
+                piece_from_record(
+                    is_in_record.then(|| run.output_tail.clone()),
+                    run.output_tail_bytes_max(),
+                    all_attempts,
+                )
+            };
             match self.request_output(&run, attempt, offset, wait && live).await {
                 Ok(chunk) => match chunk.status() {
                     OutputStatus::Ok => return Ok(OutputPiece::Chunk(chunk)),
                     OutputStatus::NotFound if live && !wait => return Ok(OutputPiece::Nothing),
                     // The attempt is about to start, or has no output.
                     OutputStatus::NotFound if live => self.wait_for_change().await?,
-                    OutputStatus::NotFound => {
-                        return Ok(piece_from_record(newest.then_some(run.output_tail), bytes_max));
-                    }
+                    OutputStatus::NotFound => return Ok(record()),
                     OutputStatus::Busy => sleep(RETRY_DELAY).await,
                     OutputStatus::Failed | OutputStatus::Unspecified => {
                         let text = format!("the worker cannot read the output of run {}: {}", self.id, chunk.reason);
@@ -263,9 +252,7 @@ impl Reader {
                     }
                 },
                 Err(OutputError::Busy) => sleep(RETRY_DELAY).await,
-                Err(OutputError::Unreachable) if !live && newest => {
-                    return Ok(piece_from_record(Some(run.output_tail), bytes_max));
-                }
+                Err(OutputError::Unreachable) if !live && is_in_record => return Ok(record()),
                 Err(OutputError::Unreachable) if live && wait && absent < WORKER_RECONNECT_TIMEOUT => {
                     sleep(RETRY_DELAY).await;
                     absent += RETRY_DELAY;
@@ -276,13 +263,19 @@ impl Reader {
     }
 
     fn unreachable_error(&self, run: &Run, attempt: u32) -> Status {
-        let text = match find_attempt(run, attempt) {
-            Some(Attempt { worker, .. }) => {
-                format!("worker {worker:?}, which has the output of run {}, does not answer", self.id)
+        let output = format!("the output of attempt {attempt} of run {}", self.id);
+        let cause = match find_attempt(run, attempt) {
+            Some(Attempt { worker, .. })
+                if find_session_with_output(&self.api.replica.view(), run, attempt).is_some() =>
+            {
+                let text = format!("worker {worker:?}, which has {output}, does not answer");
+                return status::failure(FailureKind::WorkerUnreachable, text);
             }
-            None => format!("attempt {attempt} of run {} is too old: its worker is no longer known", self.id),
+            Some(Attempt { worker, .. }) => format!("worker {worker:?} has left the cluster"),
+            None => "its worker is no longer known".to_owned(),
         };
-        status::failure(FailureKind::WorkerUnreachable, text)
+        let text = format!("{output} is gone: {cause}, and the run keeps only the output of its newest attempt");
+        status::failure(FailureKind::NotFound, text)
     }
 
     /// Waits briefly for the run to change. New output does not count as a change.
@@ -360,12 +353,12 @@ fn find_attempt(run: &Run, attempt: u32) -> Option<&Attempt> {
     run.attempts.get(at)
 }
 
-/// Returns the output stored in the run's record. The record holds only the last part of the newest attempt's output, or the whole output
-/// if it is short.
-fn piece_from_record(tail: Option<Vec<u8>>, bytes_max: usize) -> OutputPiece {
-    let output = Bytes::from(tail.unwrap_or_default());
-    let tail_only = output.is_empty() || output.len() >= bytes_max;
-    OutputPiece::Record { output, tail_only }
+/// Returns the output stored in the run's record. The record holds only the last part of the output, or the whole output if it is short.
+/// It comes from the newest attempt, or from all attempts if the run has steps.
+fn piece_from_record(tail: Option<Vec<u8>>, bytes_max: usize, all_attempts: bool) -> OutputPiece {
+    let data = Bytes::from(tail.unwrap_or_default());
+    let tail_only = data.is_empty() || data.len() >= bytes_max;
+    OutputPiece::Record(LogsChunk { data, tail_only, all_attempts, end: true, ..Default::default() })
 }
 
 #[cfg(test)]
@@ -383,10 +376,10 @@ mod tests {
             (None, true),
         ] {
             let len = tail.as_ref().map_or(0, Vec::len);
-            let OutputPiece::Record { output, tail_only } = piece_from_record(tail, OUTPUT_TAIL_BYTES_MAX) else {
+            let OutputPiece::Record(record) = piece_from_record(tail, OUTPUT_TAIL_BYTES_MAX, false) else {
                 panic!("{len} bytes are not from the record")
             };
-            assert_eq!((output.len(), tail_only), (len, expected));
+            assert_eq!((record.data.len(), record.tail_only), (len, expected));
         }
     }
 }
