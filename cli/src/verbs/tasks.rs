@@ -238,7 +238,8 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
     // The times in the reply are in UTC. Only the table format converts them to the task's time zone.
     let zone = match &named {
         _ if format != Format::Table => None,
-        TaskOrRun::Task(task) => Some(task_time_zone(&client.task(task).await?)),
+        // Only `Explain` finds a dequeued task by its name.
+        TaskOrRun::Task(task) => client.task(task).await.ok().as_ref().map(task_time_zone),
         TaskOrRun::Run(run) => client.run(*run).await?.run.map(|run| run.zone),
     };
     output::print_data(format, &lines, |lines| {

@@ -243,6 +243,8 @@ class Worker:
             path = f"/v1/apps/{self._identity['labels']['app']}/tasks?version={_version_of(jobs)}&{self._client._scope}"
             try:
                 answer = await _in_thread(partial(self._client.request, "PUT", path, tasks))
+                for warning in answer.pop("warnings"):
+                    log.warning("%s", warning)
                 if answer != previous and any(answer.values()):
                     log.info("jobs: %s", {key: names for key, names in answer.items() if names})
                 previous, pause = answer, PUBLISH_RETRY if answer["waiting_for"] else PUBLISH_INTERVAL

@@ -23,7 +23,7 @@ use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::LEDGER_LINES_MAX;
 use sched_core::run::WaitReason::Absent;
 use sched_core::run::{Run, RunState};
-use sched_core::tables::{Table, View, decode_record, keys};
+use sched_core::tables::{Table, TaskList, View, decode_record, decode_trailing_task_id, keys};
 use sched_core::task::{NextRun, Task, TaskStatus};
 use sched_core::workers::fleet::find_worker_absence;
 use sched_core::{Rejection, StorageFault, Timestamp};
@@ -41,6 +41,8 @@ use tonic::Status;
 
 /// Maximum number of live runs whose progress is shown when a task is explained.
 const EXPLAINED_RUNS_MAX: usize = 10;
+/// Number of recently dequeued tasks that are searched for a name. Their names have no index.
+const DEQUEUED_TASKS_SEARCHED: usize = 100;
 
 /// Returns the id of an existing task that is given by id or name.
 pub(crate) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
@@ -53,6 +55,17 @@ pub(crate) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) ->
         status.is_some_and(|status| access.can_access_task(view, &status.namespace, *id).or_stop())
     };
     found.filter(sees).ok_or_else(|| status::from_reject(&Rejection::unknown_task(task)))
+}
+
+/// Returns the most recently dequeued task that had this name.
+fn find_dequeued(view: &impl View, access: &Access, task: &TaskRef) -> Option<TaskId> {
+    let TaskRef::Name { namespace, name } = task else { return None };
+    let (from, to) = keys::Listed::with(TaskList::Terminated).with(Some(namespace.as_str())).all();
+    let newest = view.scan_back(Table::Lists, &from, &to, DEQUEUED_TASKS_SEARCHED).or_stop();
+    newest.iter().filter_map(|(key, _)| decode_trailing_task_id(key)).find(|id| {
+        access.can_access_task(view, namespace, *id).or_stop()
+            && state::task(view, *id).or_stop().is_some_and(|task| task.spec.name.as_ref() == Some(name))
+    })
 }
 
 pub(crate) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
@@ -167,7 +180,8 @@ pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
     let (mut lines, runs) = match call.subject {
         Some(explain_request::Subject::Task(task)) => {
             let task = from_wire::task_ref(Some(task))?;
-            let id = resolve_task(&view, &access, &task)?;
+            let id = resolve_task(&view, &access, &task)
+                .or_else(|error| find_dequeued(&view, &access, &task).ok_or(error))?;
             let ahead = load_next_occurrence(api, id).await?;
             let lines = explain::explain_task(&view, id, &ahead).or_stop();
             let mut lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
@@ -175,6 +189,11 @@ pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
             lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
             let (task, status) = task_and_status(&view, id)?;
             lines.extend(crate::leader::workers::local_tasks::explain(&view, &task.spec, &status));
+            if status.job.is_some() && status.state.is_ended() {
+                lines.push(
+                    "A deployment dequeues a job that is no longer in the code, and restores one that is.".into(),
+                );
+            }
             let shown = status.live.iter().take(EXPLAINED_RUNS_MAX);
             (lines, shown.map(|number| RunId::new(id, *number)).collect())
         }

@@ -259,7 +259,10 @@ fn job_changes_once_all_workers_that_know_it_agree() {
             (connect_release(node, "old", "periodic").await?, connect_release(node, "new", "periodic").await?);
         expect(json!({"created": ["shop.n"], "waiting_for": ["old"], "unknown": ["shop.c"]})).await?;
         old.send(node, &json!({"leave": true})).await?.json()?;
-        expect(json!({"updated": ["shop.b"], "dequeued": ["shop.c"]})).await?;
+        let warning = "shop.c is no longer in the code, so its schedule was removed";
+        expect(json!({"updated": ["shop.b"], "dequeued": ["shop.c"], "warnings": [warning]})).await?;
+        let explained = cluster.cli_ok(&["explain", "shop.c"]).await?;
+        ensure!(explained.contains("TERMINATED") && explained.contains("deployment"), "{explained}");
         expect(json!({})).await?;
         ensure!(put_app(node, "old", &before).await?.json()?["waiting_for"] == json!(["new"]));
         let once = json!({"name": "shop.once", "action": {"queue": "q"}});
@@ -278,6 +281,7 @@ fn job_changes_once_all_workers_that_know_it_agree() {
             applied["dequeued"] == json!(["shop.c", "shop.n"]) && applied["unknown"] == json!(["shop.a"]),
             "{applied}"
         );
+        ensure!(applied["warnings"][0] == warning.replace("shop.c", "shop.a"), "{applied}");
         let kept = newest_definition(node, "shop.a").await?;
         ensure!(kept["schedule"] == json!({"manual": true}), "{kept}");
         Ok(())

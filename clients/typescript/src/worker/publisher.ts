@@ -28,7 +28,9 @@ export class Publisher {
       const { signal } = (this.#pause = new AbortController());
       let isSettled = false;
       try {
-        isSettled = (await transport.call<AppAnswer>(request)).waiting_for.length === 0;
+        const answer = await transport.call<AppAnswer>(request);
+        for (const text of answer.warnings) warn(text);
+        isSettled = answer.waiting_for.length === 0;
         hasPublished = true;
       } catch (error) {
         const cause = (error as Error).message.replace(/^\[(\d+)\]\./, (_, index) => `${jobs[index]?.name}: `);

@@ -79,9 +79,15 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
             outcome => outcome?,
         }
         for (name, changes) in retirements {
+            let ends_schedule = changes.ends_schedule;
             // An old job that has to stay, for example because another task needs it, must not keep the new release from working.
             if changes.propose(api, now).await.is_err() {
                 reply.dequeued.retain(|dequeued| *dequeued != name);
+            } else if ends_schedule {
+                let warning = format!("{name} is no longer in the code, so its schedule was removed");
+                // The reply reaches no worker if `complete_deployments` has made the call.
+                tracing::warn!(namespace = call.namespace, "{warning}");
+                reply.warnings.push(warning);
             }
         }
         let mut held_back = api.held_back.lock();
@@ -314,9 +320,10 @@ impl Plan {
             && !old.is_paused
             && old.overrides() == PolicySpec::default();
         let (task, mut changes) = (task_ref(&old.task.spec), Changes::default());
+        changes.ends_schedule = old.task.spec.schedule != Schedule::Manual;
         if retires {
             self.reply.dequeued.push(name.clone());
-        } else if old.task.spec.schedule != Schedule::Manual {
+        } else if changes.ends_schedule {
             let mut spec =
                 TaskSpec { schedule: Schedule::Manual, bounds: Default::default(), zone: None, ..old.task.spec };
             spec.policy.unset("needs");
@@ -354,6 +361,8 @@ struct Changes {
     definitions: Vec<(Task, Option<u64>)>,
     /// `Publish` commands.
     publications: Vec<Command>,
+    /// Whether a periodic job stops running.
+    ends_schedule: bool,
 }
 
 impl Changes {
