@@ -56,7 +56,14 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
     }
     rows.push(("PROBLEM", (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted))));
     rows.extend([
-        ("tasks", format_counts(&[(status.spooled, "spooled"), (status.waiting, "scheduled")])),
+        (
+            "tasks",
+            format_counts(&[
+                (status.tasks, "in all namespaces"),
+                (status.waiting, "with a next run"),
+                (status.spooled, "spooled"),
+            ]),
+        ),
         (
             "runs",
             format_counts(&[

@@ -54,6 +54,14 @@ async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
 }
 
 #[tokio::test]
+async fn status_counts_all_tasks_and_those_with_a_next_run() {
+    let cluster = full_cluster().await;
+    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply { tasks: 7, waiting: 2, ..full_status() });
+    let shown = run(&cluster, "status").await.stdout;
+    assert!(shown.contains("7 in all namespaces, 2 with a next run"), "{shown}");
+}
+
+#[tokio::test]
 async fn typical_run_list_fits_100_columns() {
     let cluster = full_cluster().await;
     let usual = |number, state: v1::RunState, reason: &str| v1::Run {
