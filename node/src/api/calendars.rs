@@ -5,7 +5,6 @@
 
 use super::tasks::changes::key_reused_error;
 use super::{ApiContext, CallerApi, redact};
-use crate::leader::cluster::disk_guard;
 use crate::schedules::calendar_fetch::{self, FetchedCalendar};
 use crate::shared::StopOnFault;
 use crate::shared::shares::{Pool, QuotaKey};
@@ -36,8 +35,8 @@ const CONCURRENT_FETCHES_MAX: usize = 4;
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
 
 pub(crate) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result<SetCalendarReply, ApiError> {
-    disk_guard::reject_if_disks_low(&api.leadership)?;
     let context = api.take_request_key(&mut call)?;
+    api.check_disk_space(context.key.as_ref())?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
     validate::validate_calendar(&calendar)?;

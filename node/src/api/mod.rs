@@ -30,12 +30,14 @@ pub(crate) use grpc::{AuthMode, GrpcServices, Service};
 use crate::auth::origin::reads_skip_quorum_check;
 use crate::auth::{Authenticator, Caller};
 use crate::leader::Leadership;
+use crate::leader::cluster::disk_guard;
 use crate::shared::SharedNodeState;
 use crate::status;
 use idempotency::RequestContext;
 use sched_core::Rejection;
 use sched_core::access::Access;
 use sched_core::call::Call;
+use sched_core::ids::RequestKey;
 use sched_core::jobs::ReleaseId;
 use sched_proto::rpc::Rpc;
 use sched_proto::v1::{ApplyAppReply, ApplyAppRequest};
@@ -138,5 +140,14 @@ impl CallerApi {
     /// Removes the request key from a message, and returns the context for proposing the requested change.
     fn take_request_key(&self, request: &mut impl Rpc) -> Result<RequestContext, Rejection> {
         RequestContext::from_request(&self.caller, request)
+    }
+
+    /// Rejects new work while the disks are low. A repeated request passes, so that its caller learns that it was accepted.
+    fn check_disk_space(&self, key: Option<&RequestKey>) -> Result<(), Rejection> {
+        disk_guard::reject_if_disks_low(&self.leadership).or_else(|full| {
+            let mut context = RequestContext::without_key(&self.caller);
+            context.key = key.cloned();
+            context.stored_reply(&self.replica.view()).map(drop).ok_or(full)
+        })
     }
 }

@@ -439,3 +439,29 @@ async fn queued_tasks_survive_a_restart() {
     let report = schednode::node::inspect::inspect_data_folder(&dir.path().join("data")).unwrap();
     assert!(report.sound, "{}", report.text);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepted_requests_can_be_repeated_while_the_disk_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, address) = start_in(&dir, |_| {}).await;
+    let (submit, trigger) = (submit_request(sample(manual())), trigger_request(1, Vec::new()));
+    let calls = vec![v1::NewCall { job: "shop.send".into(), args: "{}".into(), ..Default::default() }];
+    let enqueue = v1::EnqueueRequest { request: new_request_key(), namespace: String::new(), calls };
+    let send_all = async |address: &str| {
+        let mut client = connect(address).await;
+        let task = client.submit(submit.clone()).await.unwrap().into_inner().id;
+        let run = client.trigger(trigger.clone()).await.unwrap().into_inner().run;
+        (task, run, client.enqueue(enqueue.clone()).await.unwrap().into_inner().runs)
+    };
+    let accepted = send_all(&address).await;
+    node.stop().await;
+    let (node, address) = start_in(&dir, |settings| settings.disk_reserve = Some("900000000M".into())).await;
+    let (mut client, until) = (connect(&address).await, Instant::now() + WAIT_TIMEOUT);
+    while !client.status(v1::StatusRequest {}).await.unwrap().into_inner().refuses_work {
+        assert!(Instant::now() < until, "new work is still accepted");
+    }
+    assert_eq!(send_all(&address).await, accepted);
+    let refused = client.submit(submit_request(sample(manual()))).await.unwrap_err();
+    assert!(refused.message().contains("disk space"), "{refused}");
+    node.stop().await;
+}

@@ -45,7 +45,6 @@ pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<
     if !(1..=SUBMIT_MANY_ITEMS_MAX).contains(&count) {
         return Err(Rejection::invalid("calls", format!("expected 1 to {SUBMIT_MANY_ITEMS_MAX}")).into());
     }
-    disk_guard::reject_if_disks_low(&api.leadership)?;
     let depends_on_time = request.calls.iter().any(|call| call.start.is_some() || call.expiry.is_some());
     let now = if depends_on_time { api.leader_time().await? } else { api.clock.now() };
     let is_small = request.encoded_len() <= INLINE_BYTES_MAX;
@@ -55,6 +54,7 @@ pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<
         let owned = api.clone();
         api.compute(move || prepare(&owned, request, now)).await??
     };
+    items.iter().try_for_each(|item| api.check_disk_space(item.request.as_ref()))?;
     let commands = items.len();
     // A large call may fill its log entry, and `AssignSubmitted` would then follow the command of another caller.
     let term = api.leadership.term().filter(|_| count == 1 && is_small);

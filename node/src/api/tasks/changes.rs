@@ -5,7 +5,6 @@ use super::warnings;
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::{self, complete_task_reply, task_and_status};
 use crate::api::{ApiContext, CallerApi};
-use crate::leader::cluster::disk_guard;
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
@@ -61,8 +60,8 @@ fn stopped_task_reply(api: &CallerApi, reply: &Reply) -> Result<TaskReply, ApiEr
 }
 
 pub(crate) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
-    disk_guard::reject_if_disks_low(&api.leadership)?;
     let context = api.take_request_key(&mut call)?;
+    api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::trigger_params(call.params);
     validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
@@ -94,8 +93,8 @@ async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String
 }
 
 pub(crate) async fn retry(api: &CallerApi, mut call: RetryRequest) -> Result<RunReply, ApiError> {
-    disk_guard::reject_if_disks_low(&api.leadership)?;
     let context = api.take_request_key(&mut call)?;
+    api.check_disk_space(context.key.as_ref())?;
     let run = from_wire::run_id(call.run)?;
     call.from.as_ref().map_or(Ok(()), |name| validate::validate_name("from", name))?;
     run_reply(&context.propose(api, Command::Retry { run, from: call.from }).await?)
@@ -372,8 +371,8 @@ pub(crate) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<T
 }
 
 pub(crate) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Result<BackfillReply, ApiError> {
-    disk_guard::reject_if_disks_low(&api.leadership)?;
     let context = api.take_request_key(&mut call)?;
+    api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(call.task)?;
     let from = from_wire::instant("from", call.from_unix_ms)?;
     let to = from_wire::instant("to", call.to_unix_ms)?;

@@ -5,7 +5,6 @@ use crate::api::idempotency::RequestContext;
 use crate::api::{ApiContext, CallerApi};
 use crate::auth::rules::check_task;
 use crate::auth::{Caller, origin};
-use crate::leader::cluster::disk_guard;
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
 use crate::status;
@@ -75,9 +74,6 @@ async fn submit_batch(
 ) -> Vec<Result<TaskReply, Failure>> {
     let count = requests.len();
     let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
-    if let Err(full) = disk_guard::reject_if_disks_low(&api.leadership) {
-        return vec![Err(convert::failure_from_reject(&full)); count];
-    }
     let Ok(requests) = read_documents(api, requests).await else {
         return vec![Err(task_preparation_failure()); count];
     };
@@ -93,12 +89,13 @@ async fn submit_batch(
     let basis = SubmitContext::new(api, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
     let mut calendars = CalendarCache::default();
-    let shared = api.shared.clone();
+    let owned = api.clone();
     let prepare = move |request: Result<SubmitRequest, Rejection>| {
         let item = basis.prepare(&mut calendars, request?)?;
+        owned.check_disk_space(item.request.as_ref())?;
         let warnings = match &item.command {
             Command::Submit { spec, policy, .. } => {
-                warnings::for_definition(&shared, &basis.view, spec, policy).or_stop()
+                warnings::for_definition(&owned, &basis.view, spec, policy).or_stop()
             }
             _ => Vec::new(),
         };
