@@ -92,6 +92,8 @@ on a 'systemd-run --quiet /srv/ntfy serve --listen-http :8080 --visitor-request-
 
 step "the take-over"
 join=$(on a 'schednode setup --members a,b,c --allow-users root' | sed -n 's/^ *\(echo .* --read-key .*\)/\1/p')
+# A repeated setup keeps the members.
+on a 'schednode setup --allow-users root' >/dev/null
 for host in b c; do on $host "$join"; done
 on a 'schedcli namespace set default --users root; schedcli channel set ops http://a:8080/ops --format ntfy; schedcli config set notify=ops' >/dev/null
 for host in a b c; do on $host 'schedcli import crontab --take-over; schedcli import systemd --take-over'; done

@@ -31,8 +31,8 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Flags of `schednode setup`.
 #[derive(clap::Args, Debug)]
 pub struct SetupArgs {
-    /// Host names or IPv4 addresses of all three or five members. Start the setup on the first host listed. Default: one node, for this
-    /// machine only.
+    /// Host names or IPv4 addresses of all three or five members. Start the setup on the first host listed. Default: those of the last
+    /// setup, or one node for this machine only.
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     members: Vec<String>,
     /// Users that commands may run as on this machine, for example `root,postgres`. An admin must allow them for a namespace, too.
@@ -54,20 +54,21 @@ fn parse_user_name(name: &str) -> Result<String, &'static str> {
 /// Fails if a flag is invalid, the machine already has a node of another cluster, a service does not start, or the node gets no vote.
 pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     let (mut node, mut worker) = (Service::open("schednode")?, Service::open("schedworker")?);
-    let alone = [LOOPBACK.to_owned()];
-    let members = if args.members.is_empty() { &alone[..] } else { &args.members };
+    let data_dir = PathBuf::from(node.get("SCHED_DATA_DIR").ok_or("the settings of schednode have no SCHED_DATA_DIR")?);
+    let (stored_file, key_file) = (paths::cluster_key_path(&data_dir), Path::new(SETTINGS_DIR).join("cluster.key"));
+    let stored = ClusterKey::read(&stored_file)?;
+    let known = node.get("SCHED_INITIAL_CLUSTER").filter(|_| stored.is_some()).unwrap_or(LOOPBACK);
+    let known: Vec<String> = known.split(',').map(|peer| peer.replace(&format!(":{PEER_PORT}"), "")).collect();
+    let members = if args.members.is_empty() { &known } else { &args.members };
     let addresses = |port| members.iter().map(|host| format!("{host}:{port}")).collect::<Vec<_>>();
     let peers = check_member_addresses("members", Some(addresses(PEER_PORT)));
     let peers = peers
         .map_err(|_| format!("--members: expected distinct host names without ports, not {}", members.join(",")))?
         .join(",");
     let own = find_own_member(members)?;
-    if own != 0 && !args.read_key {
+    if own != 0 && !args.read_key && stored.is_none() {
         return Err(format!("begin on {}, which prints the command for this machine", members[0]).into());
     }
-    let data_dir = PathBuf::from(node.get("SCHED_DATA_DIR").ok_or("the settings of schednode have no SCHED_DATA_DIR")?);
-    let (stored_file, key_file) = (paths::cluster_key_path(&data_dir), Path::new(SETTINGS_DIR).join("cluster.key"));
-    let stored = ClusterKey::read(&stored_file)?;
     let given = args.read_key.then(read_key).transpose()?;
     if let Some(stored) = &stored
         && (node.get("SCHED_INITIAL_CLUSTER") != Some(&peers)
@@ -90,7 +91,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     SavedClusterLogins::read(&contexts)?;
     let node_user = std::fs::metadata(NODE_HOME).map_err(|e| format!("{NODE_HOME}: {e}"))?.uid();
 
-    let (host, listen) = (&members[own], if args.members.is_empty() { LOOPBACK } else { "0.0.0.0" });
+    let (host, listen) = (&members[own], if *members == [LOOPBACK] { LOOPBACK } else { "0.0.0.0" });
     node.set("SCHED_LISTEN", &format!("{listen}:{CLIENT_PORT}"));
     node.set("SCHED_PEER_LISTEN", &format!("{listen}:{PEER_PORT}"));
     node.set("SCHED_ADVERTISE", &format!("{host}:{CLIENT_PORT}"));
@@ -121,7 +122,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     let outcome = sched_worker::daemon::runtime()?.block_on(wait_for_vote(host, &key, running + 1 < members.len()));
     let outcome = outcome.map_err(|e| format!("{e}; see `schedcli status` and `journalctl --unit schednode`"))?;
     let mut text = format!("Node and worker are running, and root is logged in. The node {outcome}.\n");
-    if members.len() > 1 && !args.read_key {
+    if args.members.len() > 1 && own == 0 && !args.read_key {
         let (key, all) = (BASE64.encode(key.to_pem().as_bytes()), members.join(","));
         let users = if users.is_empty() { users } else { format!(" --allow-users {users}") };
         text += &format!(
