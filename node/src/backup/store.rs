@@ -30,7 +30,8 @@ pub(super) struct Store {
 
 /// A backup that is being written. It becomes visible when it is complete.
 pub(super) struct Upload {
-    parts: WriteMultipart,
+    /// `None` once the upload is finished or aborted.
+    parts: Option<WriteMultipart>,
 }
 
 impl Store {
@@ -65,7 +66,7 @@ impl Store {
     pub(super) async fn begin_upload(&self, name: &str) -> Result<Upload, BoxError> {
         let upload = self.store.put_multipart(&self.folder.clone().join(name)).await;
         let parts = WriteMultipart::new_with_chunk_size(upload?, PART_BYTES);
-        Ok(Upload { parts })
+        Ok(Upload { parts: Some(parts) })
     }
 
     /// Keeps this cluster's newest `keep` backups and deletes the rest. Returns the names of the deleted files.
@@ -94,25 +95,40 @@ impl Upload {
     /// # Errors
     /// Fails if the store rejected a part.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), BoxError> {
-        self.parts.wait_for_capacity(CONCURRENT_PARTS_MAX).await?;
-        self.parts.put(bytes);
+        if let Some(parts) = &mut self.parts {
+            parts.wait_for_capacity(CONCURRENT_PARTS_MAX).await?;
+            parts.put(bytes);
+        }
         Ok(())
     }
 
-    /// Completes the backup.
+    /// Completes the backup, even if the caller stops waiting.
     ///
     /// # Errors
     /// Fails if the store rejected a part. No partial backup is left behind.
-    pub(super) async fn finish(self) -> Result<(), BoxError> {
-        self.parts.finish().await?;
+    pub(super) async fn finish(mut self) -> Result<(), BoxError> {
+        if let Some(parts) = self.parts.take() {
+            tokio::spawn(parts.finish()).await??;
+        }
         Ok(())
     }
 
     /// Cancels the upload and removes the parts that were already written.
-    pub(super) async fn abort(self) {
-        if let Err(error) = self.parts.abort().await {
-            tracing::warn!(%error, "parts of a failed backup were not removed");
+    fn abort(&mut self) -> impl Future<Output = ()> + use<> {
+        let parts = self.parts.take();
+        async move {
+            if let Some(parts) = parts
+                && let Err(error) = parts.abort().await
+            {
+                tracing::warn!(%error, "parts of a failed backup were not removed");
+            }
         }
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        tokio::spawn(self.abort());
     }
 }
 
@@ -173,6 +189,34 @@ fn excess_backups(mut names: Vec<String>, prefix: &str, keep: usize) -> Vec<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Sends a message when the upload is aborted.
+    #[derive(Debug)]
+    struct AbortRecorder(tokio::sync::mpsc::UnboundedSender<()>);
+
+    #[tonic::async_trait]
+    impl object_store::MultipartUpload for AbortRecorder {
+        fn put_part(&mut self, _: object_store::PutPayload) -> object_store::UploadPart {
+            Box::pin(std::future::pending())
+        }
+
+        async fn complete(&mut self) -> object_store::Result<object_store::PutResult> {
+            std::future::pending().await
+        }
+
+        async fn abort(&mut self) -> object_store::Result<()> {
+            self.0.send(()).unwrap();
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn dropped_upload_is_aborted() {
+        let (recorder, mut aborted) = tokio::sync::mpsc::unbounded_channel();
+        let parts = WriteMultipart::new(Box::new(AbortRecorder(recorder)));
+        drop(Upload { parts: Some(parts) });
+        assert_eq!(aborted.recv().await, Some(()));
+    }
 
     #[test]
     fn only_the_oldest_backups_of_this_cluster_are_deleted() {

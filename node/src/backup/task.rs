@@ -125,23 +125,15 @@ async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
 
 async fn upload_backup(store: &Store, name: &str, mut chunks: ChunkStream) -> Result<BackupEnd, BoxError> {
     let mut upload = store.begin_upload(name).await?;
-    let copied = async {
-        while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|status| status.message().to_owned())?;
-            if let Some(end) = chunk.end {
-                return Ok(end);
-            }
-            upload.write(chunk.data).await?;
+
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|status| status.message().to_owned())?;
+        if let Some(end) = chunk.end {
+            return upload.finish().await.map(|()| end);
         }
-        Err("the copy of the state ended early".into())
-    };
-    match copied.await {
-        Ok(end) => upload.finish().await.map(|()| end),
-        Err(problem) => {
-            upload.abort().await;
-            Err(problem)
-        }
+        upload.write(chunk.data).await?;
     }
+    Err("the copy of the state ended early".into())
 }
 
 #[cfg(test)]
