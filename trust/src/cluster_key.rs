@@ -116,6 +116,11 @@ impl ClusterKey {
         to_pem(&self.chain)
     }
 
+    /// Whether another key has signed the certificate of this key.
+    pub fn has_issuer(&self) -> bool {
+        self.chain.len() > 1
+    }
+
     /// Returns the fingerprint by which clients recognize the cluster.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint

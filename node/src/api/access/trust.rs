@@ -80,7 +80,7 @@ pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyReque
     if context.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
             // `now` must not reuse a key that an older key has signed. The leader records that key within seconds, then a retry succeeds.
-            Some(_) if call.now && api.keys.newest_cluster_key().certificates().matches("-----BEGIN").count() > 1 => {
+            Some(_) if call.now && api.keys.newest_cluster_key().has_issuer() => {
                 return Err(status::overloaded("an earlier key rotation is not recorded yet", 1000).into());
             }
             Some(fingerprint) => fingerprint,
