@@ -43,8 +43,7 @@ pub struct CalendarSpec {
 /// Location and import options of an iCalendar file that is read again every day.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CalendarSource {
-    /// URL of the file: http, https, or `file:///` for a local file that exists on every node. The URL can contain secrets, so it is hidden
-    /// from users with the viewer role.
+    /// URL of the file: http or https. The URL can contain secrets, so it is hidden from users with the viewer role.
     pub url: String,
     /// IANA time zone for whole days, and for times that specify no zone. If this is empty, the zone named in the file is used.
     pub zone: String,
@@ -59,13 +58,6 @@ pub struct CalendarSource {
     pub invert: bool,
     /// Rejects the file if anything in it cannot be read.
     pub strict: bool,
-}
-
-impl CalendarSource {
-    /// Returns the path of a `file:` URL, or `None` for other URLs. The path refers to a local file on each node.
-    pub fn file_path(&self) -> Option<&str> {
-        self.url.strip_prefix("file://")
-    }
 }
 
 /// The result of recent attempts to read a calendar's source, and the time of the next attempt. Each calendar with a source has this

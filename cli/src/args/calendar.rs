@@ -72,7 +72,7 @@ pub(crate) struct Import {
     /// The iCalendar file, - for standard input
     #[arg(required_unless_present = "url")]
     pub(crate) file: Option<PathBuf>,
-    /// URL of the file, which the cluster reads now and every day. Admins can also give file:///PATH if every node has that file
+    /// URL of the file, which the cluster reads now and every day
     #[arg(long, conflicts_with_all = ["file", "from", "until"])]
     pub(crate) url: Option<String>,
     /// Only events with this text in their summary, categories or description; may be repeated

@@ -37,7 +37,6 @@ pub use secret::{EncryptedValue, Secret};
 pub use token::{AccessToken, NewToken, TokenExchangeTerms};
 pub use trust::ClusterKeyRecord;
 
-use crate::calendar::CalendarSource;
 use crate::call::Call;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RequestKey, TaskId};
@@ -240,19 +239,6 @@ impl Access {
         }
         let (name, namespaces) = (&self.name, self.rights.all_namespaces());
         Err(denied_error(format!("{name:?} has no access to namespace {namespace:?}, only to {namespaces}")))
-    }
-
-    /// Checks that the principal may use `source` as the source of a calendar. Only admins may name a file on the nodes, because reading
-    /// such a file can expose as much as a backup can.
-    ///
-    /// # Errors
-    /// Fails if the source is a file and the principal is not an admin.
-    pub fn check_calendar_source(&self, source: &CalendarSource) -> Result<(), Rejection> {
-        if source.file_path().is_some() && self.check_call(Call::Backup, None).is_err() {
-            let problem = "only admins can let a calendar follow a file of the nodes; use its web address";
-            return Err(denied_error(problem));
-        }
-        Ok(())
     }
 
     /// Whether the principal has access to all tasks in a namespace. Records that the principal cannot access must appear not to exist.

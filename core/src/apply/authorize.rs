@@ -41,13 +41,8 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
                 return Err(node_queue_error("only admins can submit tasks to it").into());
             }
         }
-        Command::SetCalendar { namespace, calendar, .. } => {
-            access.check_namespace(namespace)?;
-            if let Some(source) = &calendar.source {
-                access.check_calendar_source(source)?;
-            }
-        }
-        Command::DeleteCalendar { namespace, .. }
+        Command::SetCalendar { namespace, .. }
+        | Command::DeleteCalendar { namespace, .. }
         | Command::SettleQueue { namespace, .. }
         | Command::Enqueue { namespace, .. } => access.check_namespace(namespace)?,
         Command::Access(change) => match &**change {

@@ -169,10 +169,9 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
 /// Fails if a field is invalid. The error names the invalid field, and says what is wrong and what would be accepted.
 pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection> {
     let (url, most) = (&source.url, limits::NOTIFY_URL_BYTES_MAX);
-    let is_file = source.file_path().is_some_and(|path| path.len() > 1 && path.starts_with('/'));
-    if url.len() > most || url.chars().any(char::is_control) || !(is_http_url(url) || is_file) {
+    if url.len() > most || url.chars().any(char::is_control) || !is_http_url(url) {
         let problem = format!(
-            "{:?} is not the address of a calendar; expected https://, http:// or file:///, and at most {most} bytes",
+            "{:?} is not the address of a calendar; expected https:// or http://, and at most {most} bytes",
             truncate_for_message(url)
         );
         return Err(Rejection::invalid("url", problem));
@@ -312,13 +311,13 @@ mod tests {
     }
 
     #[test]
-    fn calendar_source_accepts_only_http_and_local_file_urls() {
+    fn calendar_source_accepts_only_http_urls() {
         let source = |url: &str| CalendarSource { url: url.to_owned(), ..CalendarSource::default() };
-        for good in ["https://ann:secret@example.org/a.ics?key=x", "http://10.0.0.1:8080", "file:///etc/sched/a.ics"] {
+        for good in ["https://ann:secret@example.org/a.ics?key=x", "http://10.0.0.1:8080"] {
             assert_eq!(validate_calendar_source(&source(good)), Ok(()), "{good}");
         }
         let long = format!("https://example.org/{}", "x".repeat(limits::NOTIFY_URL_BYTES_MAX));
-        for bad in ["", "webcal://example.org", "file:///", "file://host/a", "file:///a\nb", long.as_str()] {
+        for bad in ["", "webcal://example.org", "file:///etc/passwd", "http://a\nb", long.as_str()] {
             let refusal = validate_calendar_source(&source(bad)).expect_err(bad).to_string();
             assert!(refusal.starts_with("url: ") && refusal.len() < 300, "{refusal}");
         }

@@ -93,7 +93,6 @@ async fn fetch_source(
         let view = api.replica.view();
         let access = api.caller.authorize(&view, Call::SetCalendar)?;
         access.check_call(Call::SetCalendar, Some(namespace))?;
-        access.check_calendar_source(&source)?;
         NamespaceRules::read(&view, namespace).or_stop()
     };
     let now = api.leader_time().await?;

@@ -1,4 +1,4 @@
-//! Reads calendars from iCalendar files, either on the web or on this node's disk.
+//! Reads calendars from iCalendar files on the web.
 //!
 //! As with HTTP tasks and webhooks, requests may reach only the addresses that the namespace's rules allow. Redirects are followed, because
 //! calendar URLs change, and each redirect target is checked too.
@@ -17,7 +17,6 @@ use sched_core::text::format_error_chain;
 use sched_document::parse_open_times;
 use sched_import::calendar::{self, EventEffect, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS};
 use sched_worker::executors::egress_client;
-use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -53,40 +52,16 @@ pub(crate) async fn read(
     (description, source): (String, CalendarSource),
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
-    let file = timeout(TIMEOUT, fetch(rules, &source)).await;
+    let file = timeout(TIMEOUT, download(rules, &source.url)).await;
     let file = file.unwrap_or_else(|_| Err(format!("no full answer within {} s", TIMEOUT.as_secs())))?;
     let zones = zones.clone();
     let reading = offload(move || parse_calendar(&file, (description, source), &zones, now)).await;
     reading.unwrap_or_else(|status| Err(status.message().to_owned()))
 }
 
-async fn fetch(rules: &NamespaceRules, source: &CalendarSource) -> Result<Vec<u8>, String> {
-    let url = Url::parse(&source.url).map_err(|error| format!("the address is invalid: {error}"))?;
-    if source.file_path().is_none() {
-        return download(rules, url).await;
-    }
-    let bytes = offload(move || read_local_file(&url)).await;
-    bytes.unwrap_or_else(|status| Err(status.message().to_owned()))
-}
-
-/// Reads a file from this node's disk.
-fn read_local_file(url: &Url) -> Result<Vec<u8>, String> {
-    let path = url.to_file_path().map_err(|()| "the address names no file".to_owned())?;
-    let problem = |error: std::io::Error| format!("{}: {error}", path.display());
-    // Accept only regular files, because reading a pipe could block forever.
-    if !std::fs::metadata(&path).map_err(problem)?.is_file() {
-        return Err(format!("{} is not a file", path.display()));
-    }
-    let file = std::fs::File::open(&path).map_err(problem)?;
-    let mut bytes = Vec::new();
-    // Read one byte past the limit, so that an oversized file can be detected.
-    let most = FILE_BYTES_MAX as u64 + 1;
-    file.take(most).read_to_end(&mut bytes).map_err(problem)?;
-    Ok(bytes)
-}
-
 /// Downloads a file. Error messages show only the host, because the full URL can contain secrets.
-async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, String> {
+async fn download(rules: &NamespaceRules, url: &str) -> Result<Vec<u8>, String> {
+    let mut url = Url::parse(url).map_err(|error| format!("the address is invalid: {error}"))?;
     for _ in 0..=REDIRECTS_MAX {
         let host = url.host_str().unwrap_or_default().to_owned();
         rules.check_host(&host).map_err(|refusal| refusal.to_string())?;
@@ -233,23 +208,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn regular_local_files_are_read_and_invalid_sources_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("my holidays.ics");
-        std::fs::write(&path, WEEKLY).unwrap();
+    async fn only_public_addresses_are_allowed_where_no_commands_are() {
         let rules = NamespaceRules { actions: AllowList::from_names(["sample"]), ..NamespaceRules::default() };
-        let read = async |url: String| fetch(&rules, &source(&url)).await;
-        let url = Url::from_file_path(&path).unwrap().to_string();
-        assert_eq!(read(url).await, Ok(WEEKLY.as_bytes().to_vec()));
-        for (url, part) in [
-            ("file:///no/such/file".to_owned(), "No such file"),
-            (format!("file://{}", folder.path().display()), "is not a file"),
-            ("file:///dev/zero".to_owned(), "is not a file"),
-            // Only public addresses are allowed where no commands are.
-            ("http://127.0.0.1:1/".to_owned(), "does not allow requests to"),
-        ] {
-            let problem = read(url.clone()).await.unwrap_err();
-            assert!(problem.contains(part), "{url}: {problem}");
-        }
+        let problem = download(&rules, "http://127.0.0.1:1/").await.unwrap_err();
+        assert!(problem.contains("does not allow requests to"), "{problem}");
     }
 }
