@@ -14,11 +14,9 @@ use sched_core::access::Access;
 use sched_core::alerts::problem::ProblemKind;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
 use sched_core::call::Call;
-use sched_core::explain::describe_worker_requirements;
-use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{
-    Key, ReadyPosition, SchedulerMetadata, Table, View, WaitingEntry, decode_trailing_task_id,
-    decode_waiting_queue_key, keys, read_record,
+    Key, SchedulerMetadata, Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting_queue_key, keys,
+    read_record,
 };
 use sched_core::task::NextRun;
 use sched_core::{StorageFault, Timestamp};
@@ -36,15 +34,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const CHECKED_RECORDS_MAX: u64 = 200_000;
 /// Maximum number of records read by a quick check, which the dashboard repeats after each change.
 const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
-/// A run is reported if it has been ready to start for longer than this without getting a worker.
-const READY_WAIT_MS_MAX: i64 = 60_000;
 /// Maximum number of similar findings to list for an area, such as `runs`. Further findings are only counted.
 const FINDINGS_PER_AREA_MAX: usize = 20;
-/// Maximum number of running runs checked.
-const CHECKED_RUNNING_RUNS_MAX: usize = 20_000;
-/// A run is reported as stuck if it exceeds its time limit by more than this. The margin leaves time to kill the run's processes, and for
-/// the worker's session lease to expire if necessary.
-const OVERTIME_MS_MAX: i64 = 30_000;
 const DAY_MS: i64 = 86_400_000;
 
 /// Free space below which a warning is given.
@@ -84,14 +75,16 @@ pub(crate) async fn check_cluster(
         format!("{} tasks, {} runs, {} operations in the spool, ", meta.tasks, count_runs(&meta), meta.spool_len());
     let summary = format!("{}{} nodes", if sees_all { counts.as_str() } else { "" }, api.replica.members().len());
     offload(move || {
-        let has_all_runs = check_runs(&view, &access, &meta, snapshot.now, &mut findings).or_stop();
+        if sees_all {
+            check_runs(&meta, &mut findings);
+        }
         if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
             check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
         }
         check_calendars(&view, &access, snapshot.now, &mut findings).or_stop();
         // Check the invariants only if the caller may see all namespaces, because the invariants cover the whole state.
-        let has_all_records = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
-        CheckReply { findings: findings.worst_first(), summary, complete: has_all_runs && has_all_records }
+        let complete = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
+        CheckReply { findings: findings.worst_first(), summary, complete }
     })
     .await
 }
@@ -184,75 +177,19 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
     }
 }
 
-/// Checks for runs that are stuck. Returns false if not all runs were checked.
-fn check_runs(
-    view: &impl View,
-    access: &Access,
-    meta: &SchedulerMetadata,
-    now: Timestamp,
-    findings: &mut Findings,
-) -> Result<bool, StorageFault> {
-    if meta.shutdown.is_none() {
-        let mut waiting = Vec::new();
-        let mut oldest = state::oldest_ready_runs(view)?;
-        oldest.sort_by_key(|place| (place.class, place.due));
-        oldest.dedup_by_key(|place| place.class);
-        for ReadyPosition { due, run: id, .. } in oldest {
-            let late = now.millis_since(due);
-            if late > READY_WAIT_MS_MAX {
-                waiting.extend(
-                    state::read_run(view, id)?
-                        .filter(|run| access.can_access_namespace(&run.namespace))
-                        .map(|run| (late, run)),
-                );
-            }
-        }
-        waiting.sort_by_key(|(late, _)| -late);
-        let texts = waiting.iter().map(|(late, run)| {
-            let (late, wanted) = (format_approx_duration(late.unsigned_abs()), describe_worker_requirements(run));
-            format!("run {} has been ready for {late}; it needs a free slot on a worker{wanted}", run.id)
-        });
-        let advice = "`schedcli workers` shows free slots and labels, and `schedcli explain` other reasons";
-        findings.add_first(Severity::Warning, "runs", texts, advice);
-    }
-    let sees_all = access.rights.namespaces.is_any();
-    if meta.lost > 0 && sees_all {
+/// Reports lost runs and stale reports. Runs that wait or take too long are among the open problems.
+fn check_runs(meta: &SchedulerMetadata, findings: &mut Findings) {
+    if meta.lost > 0 {
         let text = format!("{} runs are LOST: their workers disappeared after the start", meta.lost);
         let advice =
             "find out the outcome of each (`schedcli runs --state lost`), then record it with `schedcli resolve`";
         findings.add(Severity::Warning, "runs", text, advice);
     }
-    if meta.stale_reports > 0 && sees_all {
+    if meta.stale_reports > 0 {
         let text = format!("{} reports in total had a stale token", meta.stale_reports);
         let advice = "these attempts may have overlapped with others; see stale_reports of the runs";
         findings.add(Severity::Note, "runs", text, advice);
     }
-    let (from, to) = keys::Running::all();
-    let running = view.scan(Table::Running, &from, &to, CHECKED_RUNNING_RUNS_MAX)?;
-    let complete = running.len() < CHECKED_RUNNING_RUNS_MAX;
-    let mut stuck = Vec::new();
-    for (key, _) in running {
-        let id = state::decode_run_id(&key)?;
-        let run = state::read_run(view, id)?.filter(|run| access.can_access_namespace(&run.namespace));
-        let (Some(run), Some(status)) = (run, state::read_task_status(view, id.task)?) else {
-            continue;
-        };
-        let attempt = run.attempts.last();
-        // Skip a prefetched attempt (one that was sent to its worker in advance), because its real start time is unknown.
-        let since = attempt.filter(|attempt| !attempt.is_prefetched).map(|attempt| attempt.assigned_at);
-        let limit = status.policy.time_limit_ms.and_then(|ms| i64::try_from(ms).ok());
-        let (Some(since), Some(limit)) = (since, limit) else {
-            continue;
-        };
-        let over = now.millis_since(since) - limit;
-        if over > OVERTIME_MS_MAX {
-            let worker = attempt.map(|attempt| attempt.worker.as_str()).unwrap_or_default();
-            let over = format_approx_duration(over.unsigned_abs());
-            stuck.push(format!("run {id} on {worker} is {over} over its time limit"));
-        }
-    }
-    findings.add_first(Severity::Error, "runs", stuck, "check the worker; cancel the run");
-    Ok(complete)
 }
 
 /// Reports tasks for which the scheduler gave up searching for the next run time. These tasks do not run until a later search succeeds.
