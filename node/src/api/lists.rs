@@ -178,11 +178,11 @@ pub(crate) fn position_at(due: Timestamp) -> Position {
     Key::Unfinished(due, first).encode().split_off(prefix.len())
 }
 
-/// Returns up to `limit` runs between two positions, latest due time first. It reads every index that can contain runs in `states`, or all
-/// indexes if `states` is empty. An index can cover several states, so the result may include runs in states that were not requested.
+/// Returns up to `limit` runs between two positions, latest due time first. It reads every index that can contain runs in the filter's
+/// states. An index can cover several states, so the result may include runs in states that were not requested.
 fn scan_latest_runs(
     view: &impl View,
-    states: &[RunState],
+    filter: &RunFilter,
     (oldest, below): (&[u8], &[u8]),
     limit: usize,
 ) -> Result<Vec<(Position, RunId)>, StorageFault> {
@@ -190,7 +190,7 @@ fn scan_latest_runs(
         return Ok(Vec::new());
     }
     use RunState::{Assigned, Failed, Finished, Lost, Pending, Running, Terminated};
-    let wants = |of: &[RunState]| states.is_empty() || states.iter().any(|state| of.contains(state));
+    let wants = |of: &[RunState]| filter.allows_any(of);
     let meta = state::read_counters_and_flags(view)?;
     // If the filter excludes pending runs, read the small indexes of runs that are assigned to workers. In the index of all unfinished
     // runs, the assigned runs could be buried in a long backlog of pending runs.
@@ -290,120 +290,35 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
             .then(|| redact::redact_run(&access, &run.namespace, shown))
             .filter(|shown| call.queue.is_none() || call.queue == shown.queue)
     };
-    if let Some(key) = request {
-        let mut context = RequestContext::without_key(&api.caller);
-        context.key = Some(key);
-        let Some(Reply::Runs(runs)) = context.stored_reply(&view).map(|stored| stored.reply) else {
-            return Ok(Default::default());
+    let mut context = RequestContext::without_key(&api.caller);
+    context.key = request;
+    offload(move || -> Result<_, ApiError> {
+        let mut lister = RunLister::new(&view, &filter, limit, &shown);
+        if context.key.is_some() {
+            let Some(Reply::Runs(runs)) = context.stored_reply(&view).map(|stored| stored.reply) else {
+                return Ok(ListRunsReply::default());
+            };
+            if let Some(id) = runs.first().filter(|id| task.is_none_or(|task| task == id.task)) {
+                lister.add(*id).or_stop();
+            }
+            return Ok(lister.into_reply(String::new()));
+        }
+        let job =
+            task.and_then(|id| state::read_task_status(&view, id).or_stop()).filter(|status| status.job.is_some());
+        let page = match (parent, task, job) {
+            (Some(parent), ..) => lister.list_children(&parent, parse_numeric_cursor(&call.cursor)?.unwrap_or(0)),
+            (_, Some(id), Some(job)) if filter.calls.is_some() || !filter.states.is_empty() => {
+                lister.list_job_runs((id, &job), parse_job_cursor(&call.cursor).ok_or_else(bad_cursor)?)
+            }
+            _ if filter.calls.is_some() => {
+                return Err(status::invalid_field("task", "expected a job, because the filter is for calls").into());
+            }
+            (_, Some(id), _) => lister.list_task_runs(id, parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX)),
+            (_, None, _) => lister.list_all_runs(decode_cursor(&call.cursor)?),
         };
-        let Some(&id) = runs.first().filter(|id| task.is_none_or(|task| task == id.task)) else {
-            return Ok(Default::default());
-        };
-        let mut runs =
-            offload(move || list_task_runs(&view, id.task, &filter, id.number + 1, 1, shown).or_stop()).await?.runs;
-        // Retention may have deleted the call, and the list then has an older one.
-        runs.retain(|run| run.id == Some(to_wire::run_id(id)));
-        return Ok(v1::ListRunsReply { runs, ..Default::default() });
-    }
-    if let Some(parent) = parent {
-        let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
-        return Ok(offload(move || list_children(&view, &parent, &filter, first, limit, shown).or_stop()).await?);
-    }
-    let job = task.and_then(|id| state::read_task_status(&view, id).or_stop()).filter(|status| status.job.is_some());
-    match (task, job) {
-        (Some(id), Some(job)) if filter.calls.is_some() || !filter.states.is_empty() => {
-            let from = parse_job_cursor(&call.cursor).ok_or_else(bad_cursor)?;
-            Ok(offload(move || list_job_runs(&view, (id, &job), &filter, from, limit, shown).or_stop()).await?)
-        }
-        _ if filter.calls.is_some() => {
-            Err(status::invalid_field("task", "expected a job, because the filter is for calls").into())
-        }
-        (Some(id), _) => {
-            let below = parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX);
-            Ok(offload(move || list_task_runs(&view, id, &filter, below, limit, shown).or_stop()).await?)
-        }
-        (None, _) => {
-            let mut below = decode_cursor(&call.cursor)?;
-            if below.is_empty()
-                && let Some(until) = filter.until
-            {
-                below = position_at(until);
-            }
-            Ok(offload(move || list_all_runs(&view, &filter, below, limit, shown).or_stop()).await?)
-        }
-    }
-}
-
-/// Returns the children of a run in ascending order, starting at the run number `first`.
-fn list_children(
-    view: &impl View,
-    parent: &Run,
-    filter: &RunFilter,
-    first: u64,
-    limit: usize,
-    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
-) -> Result<ListRunsReply, StorageFault> {
-    let of_task = task_info(view, parent.id.task, &filter.tasks)?;
-    let (mut page, mut cursor) = (Page::new(limit), String::new());
-    for number in parent.children.unwrap_or_default().numbers().filter(|number| *number >= first) {
-        if page.is_full() {
-            cursor = number.to_string();
-            break;
-        }
-        if let Some(run) = state::read_run(view, RunId::new(parent.id.task, number))?.filter(|run| filter.matches(run))
-            && let Some(shown) = of_task.as_ref().and_then(|of_task| shown(&run, of_task))
-        {
-            page.push(shown);
-        }
-    }
-    Ok(ListRunsReply { runs: page.items, cursor })
-}
-
-/// Lists one task's runs by descending run number. Only run numbers less than `below` are included. `shown` returns `None` for runs that
-/// the caller may not see.
-fn list_task_runs(
-    view: &impl View,
-    task: TaskId,
-    filter: &RunFilter,
-    below: u64,
-    limit: usize,
-    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
-) -> Result<ListRunsReply, StorageFault> {
-    let of_task = task_info(view, task, &filter.tasks)?;
-    let mut page = Page::new(limit);
-    let (mut below, mut cursor) = (below, String::new());
-    let (from, _) = Key::task_runs_range(task, 0);
-    'pages: loop {
-        let to = Key::Run(RunId::new(task, below)).encode();
-        let pairs = view.scan_back(Table::Runs, &from, &to, limit + 1)?;
-        let all = pairs.len() <= limit;
-        for (key, _) in pairs {
-            if page.is_full() {
-                cursor = below.to_string();
-                break 'pages;
-            }
-            let id = decode_run_id(&key)?;
-            below = id.number;
-            page.read += 1;
-            let run = state::read_run(view, id)?;
-            if let Some(parent) = run.as_ref().and_then(Run::parent).filter(|_| !filter.includes_children())
-                && let Some(children) = state::read_run(view, parent)?.and_then(|parent| parent.children)
-            {
-                below = children.first;
-                continue 'pages;
-            }
-            if let Some(run) = run.filter(|run| filter.matches(run))
-                && let Some(of_task) = &of_task
-                && let Some(shown) = shown(&run, of_task)
-            {
-                page.push(shown);
-            }
-        }
-        if all {
-            break;
-        }
-    }
-    Ok(ListRunsReply { runs: page.items, cursor })
+        Ok(page.or_stop())
+    })
+    .await?
 }
 
 /// The sections of a job's list, as the stages of their calls and the states that those calls can have. One section is read after the
@@ -458,87 +373,142 @@ fn leading_runs(
     Ok(numbers)
 }
 
-/// Lists the runs of a job by [`JOB_SECTIONS`], and newest first within each section.
-fn list_job_runs(
-    view: &impl View,
-    job @ (task, _): (TaskId, &TaskStatus),
-    filter: &RunFilter,
-    (mut section, mut below): (usize, CallPosition),
-    limit: usize,
-    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
-) -> Result<ListRunsReply, StorageFault> {
-    let Some(of_task) = task_info(view, task, &filter.tasks)? else { return Ok(ListRunsReply::default()) };
-    let (calls, mut page) = (filter.calls.clone().unwrap_or_default(), Page::new(limit));
-    while let Some((stages, states)) = JOB_SECTIONS.get(section) {
-        let leading = leading_runs(view, job, filter, below.1, limit + 1)?;
-        let found = match stages.first() {
-            None => leading.range(..below.1).rev().take(limit + 1).map(|number| (Timestamp::MIN, *number)).collect(),
-            // Skip the sections that cannot have a match. All unfinished calls with a key are among the leading runs.
-            Some(stage)
-                if !filter.allows_any(states)
-                    || calls.cause.is_some() && *stage != CallStage::Failed
-                    || calls.error.is_some() && *stage == CallStage::Finished
-                    || calls.key.is_some() && !stage.is_ended() =>
-            {
-                Vec::new()
-            }
-            _ => scan_calls(view, task, stages, ALL_POSITIONS.start..below, Order::NewestFirst, limit + 1)?,
-        };
-        for position in &found {
-            if page.is_full() {
-                let cursor = format!("{section}.{}.{}", below.0.as_millis(), below.1);
-                return Ok(ListRunsReply { runs: page.items, cursor });
-            }
-            below = *position;
-            page.read += 1;
-            if (section == 0 || !leading.contains(&below.1))
-                && let Some(run) = state::read_run(view, RunId::new(task, below.1))?.filter(|run| filter.matches(run))
-                && let Some(shown) = shown(&run, &of_task)
-            {
-                page.push(shown);
-            }
-        }
-        if found.len() <= limit {
-            (section, below) = (section + 1, ALL_POSITIONS.end);
-        }
-    }
-    Ok(ListRunsReply { runs: page.items, cursor: String::new() })
+/// Fills one page with the runs that pass a filter.
+struct RunLister<'a, V, F> {
+    view: &'a V,
+    filter: &'a RunFilter,
+    /// Converts a run, or returns `None` if the caller may not see it.
+    shown: F,
+    page: Page<v1::Run>,
+    tasks: HashMap<TaskId, Option<RunTaskInfo>>,
 }
 
-/// Lists runs across all tasks, latest due time first. Only runs with a list position less than `below` are included. `shown` returns
-/// `None` for runs that the caller may not see.
-fn list_all_runs(
-    view: &impl View,
-    filter: &RunFilter,
-    mut below: Position,
-    limit: usize,
-    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
-) -> Result<ListRunsReply, StorageFault> {
-    let mut tasks = HashMap::new();
-    let oldest = filter.since.map(position_at).unwrap_or_default();
-    let mut page = Page::new(limit);
-    let cursor = 'pages: loop {
-        let found = scan_latest_runs(view, &filter.states, (&oldest, &below), limit + 1)?;
-        let all = found.len() <= limit;
-        for (position, id) in found {
-            if page.is_full() {
-                break 'pages hex(&below);
-            }
-            page.read += 1;
-            if let Some(run) = state::read_run(view, id)?.filter(|run| filter.matches(run))
-                && let Some(of_task) =
-                    tasks.entry(id.task).or_insert_with(|| task_info(view, id.task, &filter.tasks).or_stop())
-                && let Some(shown) = shown(&run, of_task)
-            {
-                page.push(shown);
-            }
-            below = position;
+impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V, F> {
+    fn new(view: &'a V, filter: &'a RunFilter, limit: usize, shown: F) -> Self {
+        Self { view, filter, shown, page: Page::new(limit), tasks: HashMap::new() }
+    }
+
+    /// Reads and returns a run. Adds it to the page if it passes the filter.
+    fn add(&mut self, id: RunId) -> Result<Option<Run>, StorageFault> {
+        self.page.count_read();
+        let run = state::read_run(self.view, id)?;
+        if let Some(run) = &run
+            && self.filter.matches(run)
+            && let Some(task) =
+                self.tasks.entry(id.task).or_insert_with(|| task_info(self.view, id.task, &self.filter.tasks).or_stop())
+            && let Some(shown) = (self.shown)(run, task)
+        {
+            self.page.push(shown);
         }
-        if all {
-            break String::new();
+        Ok(run)
+    }
+
+    fn into_reply(self, cursor: String) -> ListRunsReply {
+        ListRunsReply { runs: self.page.items, cursor }
+    }
+
+    /// Lists the children of a run in ascending order, starting at the run number `first`.
+    fn list_children(mut self, parent: &Run, first: u64) -> Result<ListRunsReply, StorageFault> {
+        for number in parent.children.unwrap_or_default().numbers().filter(|number| *number >= first) {
+            if self.page.is_full() {
+                return Ok(self.into_reply(number.to_string()));
+            }
+            self.add(RunId::new(parent.id.task, number))?;
         }
-    };
-    Ok(ListRunsReply { runs: page.items, cursor })
+        Ok(self.into_reply(String::new()))
+    }
+
+    /// Lists one task's runs by descending run number. Only run numbers less than `below` are included.
+    fn list_task_runs(mut self, task: TaskId, mut below: u64) -> Result<ListRunsReply, StorageFault> {
+        let (from, _) = Key::task_runs_range(task, 0);
+        'scans: loop {
+            let to = Key::Run(RunId::new(task, below)).encode();
+            let pairs = self.view.scan_back(Table::Runs, &from, &to, self.page.limit + 1)?;
+            for (key, _) in &pairs {
+                if self.page.is_full() {
+                    return Ok(self.into_reply(below.to_string()));
+                }
+                let id = decode_run_id(key)?;
+                below = id.number;
+                if let Some(parent) = self.add(id)?.and_then(|run| run.parent())
+                    && !self.filter.includes_children()
+                    && let Some(children) = state::read_run(self.view, parent)?.and_then(|parent| parent.children)
+                {
+                    below = children.first;
+                    continue 'scans;
+                }
+            }
+            if pairs.len() <= self.page.limit {
+                return Ok(self.into_reply(String::new()));
+            }
+        }
+    }
+
+    /// Lists the runs of a job by [`JOB_SECTIONS`], and newest first within each section.
+    fn list_job_runs(
+        mut self,
+        job @ (task, _): (TaskId, &TaskStatus),
+        (mut section, mut below): (usize, CallPosition),
+    ) -> Result<ListRunsReply, StorageFault> {
+        let (view, filter, limit) = (self.view, self.filter, self.page.limit);
+        if task_info(view, task, &filter.tasks)?.is_none() {
+            return Ok(ListRunsReply::default());
+        }
+        let calls = filter.calls.clone().unwrap_or_default();
+        while let Some((stages, states)) = JOB_SECTIONS.get(section) {
+            let leading = leading_runs(view, job, filter, below.1, limit + 1)?;
+            let found = match stages.first() {
+                None => {
+                    leading.range(..below.1).rev().take(limit + 1).map(|number| (Timestamp::MIN, *number)).collect()
+                }
+                // Skip the sections that cannot have a match. All unfinished calls with a key are among the leading runs.
+                Some(stage)
+                    if !filter.allows_any(states)
+                        || calls.cause.is_some() && *stage != CallStage::Failed
+                        || calls.error.is_some() && *stage == CallStage::Finished
+                        || calls.key.is_some() && !stage.is_ended() =>
+                {
+                    Vec::new()
+                }
+                _ => scan_calls(view, task, stages, ALL_POSITIONS.start..below, Order::NewestFirst, limit + 1)?,
+            };
+            for position in &found {
+                if self.page.is_full() {
+                    return Ok(self.into_reply(format!("{section}.{}.{}", below.0.as_millis(), below.1)));
+                }
+                below = *position;
+                if section == 0 || !leading.contains(&below.1) {
+                    self.add(RunId::new(task, below.1))?;
+                }
+            }
+            if found.len() <= limit {
+                (section, below) = (section + 1, ALL_POSITIONS.end);
+            }
+        }
+        Ok(self.into_reply(String::new()))
+    }
+
+    /// Lists runs across all tasks, latest due time first. It continues below the position `below`, unless that is empty.
+    fn list_all_runs(mut self, mut below: Position) -> Result<ListRunsReply, StorageFault> {
+        let [oldest, end] = [self.filter.since, self.filter.until].map(|at| at.map(position_at).unwrap_or_default());
+        if below.is_empty() {
+            below = end;
+        }
+        loop {
+            let found = scan_latest_runs(self.view, self.filter, (&oldest, &below), self.page.limit + 1)?;
+            let is_last = found.len() <= self.page.limit;
+            for (position, id) in found {
+                if self.page.is_full() {
+                    return Ok(self.into_reply(hex(&below)));
+                }
+                self.add(id)?;
+                below = position;
+            }
+            if is_last {
+                return Ok(self.into_reply(String::new()));
+            }
+        }
+    }
 }
 
 /// Returns the details of a task that are shown with its runs, or `None` if the filter excludes the task. A deleted task has empty details.
@@ -701,8 +671,9 @@ pub(crate) mod tests {
             for limit in [1, 2, 1000] {
                 let (mut numbers, mut cursor) = (Vec::new(), Some(String::new()));
                 while let Some(from) = cursor.map(|text| parse_job_cursor(&text).unwrap()) {
-                    let page =
-                        list_job_runs(&tables, (TaskId(1), &status), &filter, from, limit, show_unredacted).unwrap();
+                    let page = RunLister::new(&tables, &filter, limit, show_unredacted)
+                        .list_job_runs((TaskId(1), &status), from)
+                        .unwrap();
                     numbers.extend(page.runs.iter().map(|run| run.id.unwrap().number));
                     cursor = Some(page.cursor).filter(|cursor| !cursor.is_empty());
                 }
@@ -749,7 +720,8 @@ pub(crate) mod tests {
             apply(&mut tables, index, 5, command);
         }
         for states in [&[][..], &[RunState::Lost], &[RunState::Pending, RunState::Lost]] {
-            let listed = list_all_runs(&tables, &state_filter(states), Position::new(), 10, show_unredacted);
+            let listed =
+                RunLister::new(&tables, &state_filter(states), 10, show_unredacted).list_all_runs(Position::new());
             let listed = listed.unwrap().runs;
             let listed: Vec<_> = listed.iter().map(v1::Run::state).collect();
             assert_eq!(listed, [RunState::Lost], "{states:?}");
@@ -772,7 +744,8 @@ pub(crate) mod tests {
     fn list_all_pages(tables: &mut MemTables, states: &[RunState], cancel: Option<u64>) -> Vec<u64> {
         let (mut below, mut tasks) = (Position::new(), Vec::new());
         loop {
-            let page = list_all_runs(&*tables, &state_filter(states), below, 1, show_unredacted).unwrap();
+            let page =
+                RunLister::new(&*tables, &state_filter(states), 1, show_unredacted).list_all_runs(below).unwrap();
             tasks.extend(page.runs.iter().map(|run| run.id.unwrap().task));
             if let (Some(task), 1) = (cancel, tasks.len()) {
                 let run = first_run_id(task);
@@ -809,7 +782,7 @@ pub(crate) mod tests {
         {
             let filter = RunFilter { since, until, ..RunFilter::default() };
             let below = until.map(position_at).unwrap_or_default();
-            let runs = list_all_runs(&tables, &filter, below, 10, show_unredacted).unwrap().runs;
+            let runs = RunLister::new(&tables, &filter, 10, show_unredacted).list_all_runs(below).unwrap().runs;
             let tasks: Vec<_> = runs.iter().map(|run| run.id.unwrap().task).collect();
             assert_eq!(tasks, expected, "{since:?} {until:?}");
         }
