@@ -246,9 +246,8 @@ pub(crate) async fn update_command(
         late_ok: wanted.late_ok,
         ..Default::default()
     };
-    let basis = definitions::UpdateContext::read(api, request.spec.as_ref())?;
-    let (zones, context) = (api.zones.clone(), context.clone());
-    let work = move || basis.build_update_command(&zones, stored, &request, &context, now);
+    let (owned, context) = (api.clone(), context.clone());
+    let work = move || definitions::build_update_command(&owned, stored, &request, &context, now);
     let command = api.compute(work).await??;
     Ok((command, changed.into_iter().map(str::to_owned).collect()))
 }

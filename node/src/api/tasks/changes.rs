@@ -260,27 +260,25 @@ pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot,
 
 /// Computes and proposes a change. Retries if the task changed meanwhile. If the request key was already used, returns the stored reply
 /// instead.
-pub(crate) async fn propose_with_retry<T>(
+pub(crate) async fn propose_with_retry(
     api: &CallerApi,
     context: &RequestContext,
     task: TaskRef,
     call: Call,
     pinned: bool,
-    on_wire: fn(&Reply) -> Result<T, ApiError>,
-    compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
-) -> Result<T, ApiError> {
+    compute: impl Fn(&CallerApi, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
+) -> Result<Reply, ApiError> {
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), call)? {
-            return on_wire(&reply);
+            return Ok(reply);
         }
         let seen = load_task(api, &task)?;
         let now = api.leader_time().await?;
-        let (compute, zones) = (compute.clone(), api.zones.clone());
-        let work = move || compute(&zones, seen, now);
-        let command = api.compute(work).await??;
+        let (compute, owned) = (compute.clone(), api.clone());
+        let command = api.compute(move || compute(&owned, seen, now)).await??;
         match context.propose(api, command).await {
             Err(ProposeError::Reject(Rejection::Changed { .. })) if !pinned => {}
-            result => return on_wire(&result?),
+            result => return Ok(result?),
         }
     }
     Err(status::overloaded("the task changes too often", 100).into())
@@ -292,22 +290,15 @@ pub(crate) async fn reschedule_task(api: &CallerApi, mut call: MoveRequest) -> R
     let start =
         call.start.ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
-    let reply =
-        propose_with_retry(api, &context, task, Call::Move, pinned.is_some(), task_reply, move |zones, seen, now| {
-            let at = match start {
-                move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
-                move_request::Start::InMs(ms) => {
-                    let delay = Schedule::In { delay_ms: ms };
-                    match delay.resolve_delay(now) {
-                        Schedule::At(at) => at,
-                        _ => now,
-                    }
-                }
-            };
-            build_move_command(zones, seen, pinned, at, late_ok, now)
-        })
-        .await?;
-    Ok(complete_task_reply(api, reply).await)
+    let reply = propose_with_retry(api, &context, task, Call::Move, pinned.is_some(), move |api, seen, now| {
+        let at = match start {
+            move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
+            move_request::Start::InMs(ms) => Schedule::In { delay_ms: ms }.resolve_delay(now).instant().unwrap_or(now),
+        };
+        build_move_command(&api.zones, seen, pinned, at, late_ok, now)
+    })
+    .await?;
+    Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
 /// Returns the command that changes a task's start time.
@@ -350,8 +341,8 @@ fn build_move_command(
 pub(crate) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let reply = propose_with_retry(api, &context, task, Call::Resume, false, task_reply, |zones, seen, now| {
-        let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
+    let reply = propose_with_retry(api, &context, task, Call::Resume, false, |api, seen, now| {
+        let (next, paused) = match compile_schedule(&seen.task.spec, &*api.zones) {
             Ok(recurrence) => {
                 let mut due = Occurrences::new(&recurrence, &seen.calendars);
                 let next = run_time_on_resume(&due, now);
@@ -367,7 +358,7 @@ pub(crate) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<T
         Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
     })
     .await?;
-    Ok(complete_task_reply(api, reply).await)
+    Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
 pub(crate) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Result<BackfillReply, ApiError> {
@@ -378,8 +369,8 @@ pub(crate) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Resu
     let to = from_wire::instant("to", call.to_unix_ms)?;
     let (at_once, repeat) = (call.at_once, call.repeat);
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
-    let compute = move |zones: &SystemZones, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
-        let recurrence = compile_schedule(&seen.task.spec, zones)?;
+    let compute = move |api: &CallerApi, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
+        let recurrence = compile_schedule(&seen.task.spec, &*api.zones)?;
         Ok(Command::Backfill {
             task: TaskRef::Id(seen.id),
             generation: seen.status.generation,
@@ -389,15 +380,15 @@ pub(crate) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Resu
         })
     };
     if !call.dry_run {
-        return propose_with_retry(api, &context, task, Call::Backfill, false, on_wire, compute).await;
+        return on_wire(&propose_with_retry(api, &context, task, Call::Backfill, false, compute).await?);
     }
     api.read_barrier().await?;
     let now = api.leader_time().await?;
     let seen = load_task(api, &task)?;
-    let (view, zones) = (api.replica.view(), api.zones.clone());
+    let owned = api.clone();
     let work = move || -> Result<Reply, ApiError> {
-        let item = context.to_proposal_item(compute(&zones, seen, now)?);
-        apply_to_staged_tables(&mut StagedView::new(&view), now, vec![item])
+        let item = context.to_proposal_item(compute(&owned, seen, now)?);
+        apply_to_staged_tables(&mut StagedView::new(owned.replica.view()), now, vec![item])
     };
     let mut reply = on_wire(&api.compute(work).await??)?;
     for planned in &mut reply.runs {

@@ -10,7 +10,6 @@ use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::status::ApiError;
-use crate::zones::SystemZones;
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
@@ -19,12 +18,12 @@ use sched_core::history::revisions::read_revisions;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
 use sched_core::jobs::{CallPosition, CallStage};
-use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::{first_run, keeps_due_cursor};
 use sched_core::run::RunOutcome;
-use sched_core::schedule::{Calendars, Occurrences, Schedule};
+use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::{Table, View, decode_trailing_number, keys};
-use sched_core::task::{Policy, Task, TaskSpec, compile_schedule, validate};
+use sched_core::task::{Task, TaskSpec, compile_schedule, validate};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_document::differences;
 use sched_proto::convert::{from_wire, to_wire};
@@ -40,103 +39,70 @@ pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<T
         let problem = "is missing; expected the generation of the definition that you read";
         return Err(Rejection::invalid("generation", problem).into());
     }
-    let basis = UpdateContext::read(api, call.spec.as_ref())?;
     let (by, before) = (context.clone(), api.replica.view());
-    let reply = propose_with_retry(api, &context, task, Call::Update, true, task_reply, move |zones, seen, now| {
-        basis.build_update_command(zones, seen, &call, &by, now)
+    let reply = propose_with_retry(api, &context, task, Call::Update, true, move |api, seen, now| {
+        build_update_command(api, seen, &call, &by, now)
     })
     .await?;
+    let reply = task_reply(&reply)?;
     let mut warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
     warnings.extend(warnings::check_local_copies(&api.leadership, &before, reply.id));
     Ok(reads::complete_task_reply(api, TaskReply { warnings, ..reply }).await)
 }
 
-/// The data that the leader needs to validate a new task definition and fill in its defaults.
-#[derive(Clone)]
-pub(crate) struct UpdateContext {
-    /// Default policies.
-    defaults: Policy,
-    rules: NamespaceRules,
-    /// The calendars that the definition names.
-    calendars: Calendars,
-}
-
-impl UpdateContext {
-    pub(crate) fn read(api: &CallerApi, spec: Option<&v1::TaskSpec>) -> Result<Self, ApiError> {
-        let view = api.replica.view();
-        // Only the namespace is needed, so pass a placeholder as the calendar name.
-        let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
-        let (namespace, _) = from_wire::calendar_name(namespace, "any".to_owned())?;
-        api.caller.access.check_call(Call::Update, Some(&namespace))?;
-        let bounds = spec.and_then(|spec| spec.bounds.as_ref());
-        let names = bounds.map_or(&[][..], |bounds| &bounds.calendars);
-        let names = &names[..names.len().min(TASK_CALENDARS_MAX)];
-        Ok(Self {
-            defaults: Config::read(&view).or_stop().policy_defaults(),
-            rules: NamespaceRules::read(&view, &namespace).or_stop(),
-            calendars: CalendarCache::default().get_or_compile(&view, &*api.zones, &namespace, names).or_stop(),
-        })
-    }
-
-    /// Returns the command that updates a task's definition.
-    pub(crate) fn build_update_command(
-        &self,
-        zones: &SystemZones,
-        seen: TaskSnapshot,
-        call: &UpdateRequest,
-        context: &RequestContext,
-        now: Timestamp,
-    ) -> Result<Command, Rejection> {
-        let stored = &seen.task.spec;
-        let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored), now)?;
-        seen.fill_in_published(&mut spec.policy);
-        if let Some(jitter) = &mut spec.bounds.jitter {
-            // Keep the jitter seed, so that renaming a task does not change its run times.
-            jitter.seed = match stored.bounds.jitter {
-                Some(before) => before.seed,
-                None => jitter_seed(spec.name.as_deref(), context),
-            };
-        }
-        if spec == *stored {
-            // The definition is unchanged. Propose it anyway, so that the state machine stores the reply in case the request is repeated.
-            return Ok(Command::Update {
-                task: TaskRef::Id(seen.id),
-                generation: call.generation,
-                spec: Box::new(spec),
-                policy: Box::new(seen.status.policy),
-                next: None,
-                due: None,
-            });
-        }
-        let policy =
-            validate::validate_task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &self.defaults))?;
-        check_task(&self.rules, &spec, &policy)?;
-        // Renaming a cron task can change its run times, because `H` in a cron expression is a hash of the task's name.
-        let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
-        let (next, due) = if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
-            (None, None)
-        } else {
-            let recurrence = compile_schedule(&spec, zones)?;
-            if matches!(spec.schedule, Schedule::In { .. }) {
-                spec.schedule = spec.schedule.resolve_delay(now);
-            }
-            let occurrences = Occurrences::new(&recurrence, &self.calendars);
-            let first = first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?;
-            if keeps_due_cursor(&seen.status, (stored, &spec), &occurrences, now) {
-                (Some(seen.status.next), None)
-            } else {
-                (Some(first), seen.due_occurrences(zones, first, now))
-            }
+/// Returns the command that updates a task's definition.
+pub(crate) fn build_update_command(
+    api: &CallerApi,
+    seen: TaskSnapshot,
+    call: &UpdateRequest,
+    context: &RequestContext,
+    now: Timestamp,
+) -> Result<Command, Rejection> {
+    let stored = &seen.task.spec;
+    let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored), now)?;
+    api.caller.access.check_call(Call::Update, Some(&spec.namespace))?;
+    seen.fill_in_published(&mut spec.policy);
+    if let Some(jitter) = &mut spec.bounds.jitter {
+        // Keep the jitter seed, so that renaming a task does not change its run times.
+        jitter.seed = match stored.bounds.jitter {
+            Some(before) => before.seed,
+            None => jitter_seed(spec.name.as_deref(), context),
         };
-        Ok(Command::Update {
-            task: TaskRef::Id(seen.id),
-            generation: call.generation,
-            spec: Box::new(spec),
-            policy: Box::new(policy),
-            next,
-            due,
-        })
     }
+    let update = |spec, policy, next, due| Command::Update {
+        task: TaskRef::Id(seen.id),
+        generation: call.generation,
+        spec: Box::new(spec),
+        policy: Box::new(policy),
+        next,
+        due,
+    };
+    if spec == *stored {
+        // The definition is unchanged. Propose it anyway, so that the state machine stores the reply in case the request is repeated.
+        return Ok(update(spec, seen.status.policy.clone(), None, None));
+    }
+    let (view, zones) = (api.replica.view(), &*api.zones);
+    let defaults = Config::read(&view).or_stop().policy_defaults();
+    let policy = validate::validate_task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &defaults))?;
+    check_task(&NamespaceRules::read(&view, &spec.namespace).or_stop(), &spec, &policy)?;
+    // Renaming a cron task can change its run times, because `H` in a cron expression is a hash of the task's name.
+    let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
+    if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
+        return Ok(update(spec, policy, None, None));
+    }
+    let recurrence = compile_schedule(&spec, zones)?;
+    if matches!(spec.schedule, Schedule::In { .. }) {
+        spec.schedule = spec.schedule.resolve_delay(now);
+    }
+    let calendars =
+        CalendarCache::default().get_or_compile(&view, zones, &spec.namespace, &spec.bounds.calendars).or_stop();
+    let occurrences = Occurrences::new(&recurrence, &calendars);
+    let first = first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?;
+    Ok(if keeps_due_cursor(&seen.status, (stored, &spec), &occurrences, now) {
+        update(spec, policy, Some(seen.status.next), None)
+    } else {
+        update(spec, policy, Some(first), seen.due_occurrences(zones, first, now))
+    })
 }
 
 /// If the new definition has recurrence rules without a start time, copies the start time from the stored definition.
