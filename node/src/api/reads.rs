@@ -12,7 +12,6 @@ use crate::leader::LeaderTerm;
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
-use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -216,14 +215,13 @@ pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
 /// Reads a task and computes its next occurrence, taking the task's pause and calendars into account. This function blocks while it
 /// searches the schedule.
 pub(crate) fn read_task_with_next_occurrence(
+    api: &CallerApi,
     view: &impl View,
-    zones: &SystemZones,
-    access: &Access,
     id: TaskId,
 ) -> Result<v1::Task, Status> {
     let (task, status) = task_and_status(view, id)?;
-    let ahead = compute_next_occurrence(view, zones, &mut CalendarCache::default(), &task, &status).or_stop();
-    Ok(with_next_occurrence(task_to_wire(view, access, id, &task, &status).or_stop(), ahead))
+    let ahead = compute_next_occurrence(view, &api.zones, &mut CalendarCache::default(), &task, &status).or_stop();
+    Ok(with_next_occurrence(task_to_wire(view, &api.caller.access, id, &task, &status).or_stop(), ahead))
 }
 
 async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
@@ -249,10 +247,9 @@ pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
 
 /// Adds details to the reply for a call that changed a task: the task's time zone, and how a pause or a calendar affects its next run.
 pub(crate) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
-    let (view, zones, access, id) =
-        (api.replica.view(), api.zones.clone(), api.caller.access.clone(), TaskId(reply.id));
+    let (api, id) = (api.clone(), TaskId(reply.id));
     // If the task has been deleted meanwhile, return the reply as it is, because the change itself succeeded.
-    let Ok(Ok(task)) = offload(move || read_task_with_next_occurrence(&view, &zones, &access, id)).await else {
+    let Ok(Ok(task)) = offload(move || read_task_with_next_occurrence(&api, &api.replica.view(), id)).await else {
         return reply;
     };
     let TaskReply { state, warnings, dependents, .. } = reply;

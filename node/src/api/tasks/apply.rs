@@ -9,14 +9,13 @@ use crate::api::idempotency::RequestContext;
 use crate::api::reads::optional_task;
 use crate::api::{CallerApi, reads};
 use crate::auth::origin;
-use crate::leader::Leadership;
 use crate::leader::cluster::disk_guard;
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::call::Call;
-use sched_core::ids::{DEFAULT_NAMESPACE, TaskId, TaskRef};
+use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
@@ -29,7 +28,7 @@ use sched_raft::ProposeError;
 
 /// The commands that an `Apply` call needs, and its expected result.
 struct ApplyPlan {
-    result: ApplyResult,
+    is_created: bool,
     /// The parts of the definition that differ.
     changed: Vec<String>,
     /// The commands to propose. The last command carries the request key.
@@ -38,6 +37,10 @@ struct ApplyPlan {
 
 pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
+    let reply_to = |reply: Reply, is_created, changed| {
+        let owned = api.clone();
+        api.compute(move || build_apply_reply(&owned, &owned.replica.view(), &reply, is_created, changed))
+    };
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         api.read_barrier().await?;
         // Recognize a repeated request before checking its preconditions. The original request has changed the task, so the preconditions
@@ -45,18 +48,19 @@ pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
         if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
             let first_call = stored.call;
             let reply = stored.into_matching_reply(first_call, context.content)?;
-            return build_apply_reply(api, &reply, first_call == Call::Submit, Vec::new()).await;
+            return reply_to(reply, first_call == Call::Submit, Vec::new()).await?;
         }
         let now = api.leader_time().await?;
         let plan = plan_definition_change(api, &context, &call, now).await?;
         if call.dry_run {
-            return dry_run(api, plan, now).await;
+            let owned = api.clone();
+            return api.compute(move || dry_run(&owned, plan, now)).await?;
         }
-        let (is_created, before) = (plan.result == ApplyResult::Created, api.replica.view());
+        let (is_created, before) = (plan.is_created, api.replica.view());
         let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
             Ok(reply) => {
-                let mut reply = build_apply_reply(api, &reply, is_created, plan.changed).await?;
+                let mut reply = reply_to(reply, is_created, plan.changed).await??;
                 let changed = reply.task.as_ref().filter(|_| !reply.changed.is_empty());
                 reply
                     .warnings
@@ -94,11 +98,7 @@ async fn plan_definition_change(
         Some(stored) => update_command(api, context, wanted, stored, now).await?,
         None => (submit_command(api, context, wanted, now).await?, Vec::new()),
     };
-    let result = match &command {
-        Command::Submit { .. } => ApplyResult::Created,
-        _ if changed.is_empty() => ApplyResult::Unchanged,
-        _ => ApplyResult::Updated,
-    };
+    let is_created = matches!(command, Command::Submit { .. });
     if let Command::Submit { spec, .. } | Command::Update { spec, next: Some(_), .. } = &mut command {
         drop_parents_not_yet_created(spec, call);
     }
@@ -106,7 +106,7 @@ async fn plan_definition_change(
         policy.needs.retain(|name| !(call.dry_run && call.created_before.contains(name)));
     }
     items.push(context.to_proposal_item(command));
-    Ok(ApplyPlan { result, changed, items })
+    Ok(ApplyPlan { is_created, changed, items })
 }
 
 /// Returns the requested definition and, if it exists, the stored task that the definition applies to.
@@ -253,8 +253,9 @@ pub(crate) async fn update_command(
 }
 
 /// Builds the reply of the `Apply` call from the reply to its last command.
-async fn build_apply_reply(
+fn build_apply_reply(
     api: &CallerApi,
+    view: &impl View,
     reply: &Reply,
     is_created: bool,
     changed: Vec<String>,
@@ -267,44 +268,32 @@ async fn build_apply_reply(
         (false, true) => ApplyResult::Unchanged,
         (false, false) => ApplyResult::Updated,
     };
-    let (view, zones, access) = (api.replica.view(), api.zones.clone(), api.caller.access.clone());
-    let leadership = api.leadership.clone();
-    let read = move || {
-        (
-            reads::read_task_with_next_occurrence(&view, &zones, &access, id),
-            find_warnings(&leadership, &view, id, result),
-        )
-    };
+    let mut warnings = warnings::for_task(api, view, id).or_stop();
+    // Users apply the same files repeatedly, so an unchanged task gets no advice.
+    if result != ApplyResult::Unchanged {
+        warnings.extend(warnings::advise(&api.leadership, view, id).or_stop());
+    }
     // Report success even if the task has been deleted meanwhile, because the change itself was made.
-    let (task, warnings) = api.compute(read).await?;
-    let task = task.unwrap_or_else(|_| v1::Task { id: id.0, generation, ..Default::default() });
+    let task = reads::read_task_with_next_occurrence(api, view, id).unwrap_or_else(|_| v1::Task {
+        id: id.0,
+        generation,
+        ..Default::default()
+    });
     Ok(ApplyReply { result: result.into(), task: Some(task), generation, changed, warnings })
 }
 
-/// Returns the warnings about an applied task. Advice is omitted if the task is unchanged, because users apply the same files repeatedly.
-fn find_warnings(leadership: &Leadership, view: &impl View, id: TaskId, result: ApplyResult) -> Vec<String> {
-    let mut found = warnings::for_task(&leadership.auth.shared, view, id).or_stop();
-    if result != ApplyResult::Unchanged {
-        found.extend(warnings::advise(leadership, view, id).or_stop());
+fn dry_run(api: &CallerApi, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
+    let mut tables = StagedView::new(api.replica.view());
+    let mut reply = apply_to_staged_tables(&mut tables, now, plan.items)?;
+    if let Reply::Task { unchanged, .. } = &mut reply {
+        // The commands lack the upstream tasks that do not exist yet, which may be the only change.
+        *unchanged = plan.changed.is_empty();
     }
-    found
-}
-
-async fn dry_run(api: &CallerApi, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
-    let ApplyPlan { result, changed, items } = plan;
-    let (view, zones, access) = (api.replica.view(), api.zones.clone(), api.caller.access.clone());
-    let leadership = api.leadership.clone();
-    let work = move || {
-        let mut tables = StagedView::new(&view);
-        let Reply::Task { id, .. } = apply_to_staged_tables(&mut tables, now, items)? else {
-            return Err(status::internal_error("a dry run without a task"));
-        };
-        let warnings = find_warnings(&leadership, &tables, id, result);
-        reads::read_task_with_next_occurrence(&tables, &zones, &access, id).map(|task| (task, warnings))
-    };
-    let (mut task, warnings) = api.compute(work).await??;
-    if result == ApplyResult::Created {
+    let mut reply = build_apply_reply(api, &tables, &reply, plan.is_created, plan.changed)?;
+    if let Some(task) = &mut reply.task
+        && plan.is_created
+    {
         task.id = 0;
     }
-    Ok(ApplyReply { result: result.into(), generation: task.generation, task: Some(task), changed, warnings })
+    Ok(reply)
 }
