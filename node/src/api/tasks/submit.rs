@@ -1,17 +1,18 @@
 //! Handlers that submit one task or a batch of tasks.
 
 use super::warnings;
+use crate::api::CallerApi;
 use crate::api::idempotency::RequestContext;
-use crate::api::{ApiContext, CallerApi};
 use crate::auth::rules::check_task;
 use crate::auth::{Caller, origin};
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
 use crate::status;
+use crate::status::ApiError;
 use crate::zones::SystemZones;
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
-use sched_core::command::{Command, CommandWithOrigin, Reply};
+use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::config::Config;
 use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey};
 use sched_core::plan::{WorkerRequirements, first_run};
@@ -20,71 +21,45 @@ use sched_core::tables::View;
 use sched_core::task::{Policy, compile_schedule, validate};
 use sched_core::{Rejection, TaskId, Timestamp};
 use sched_document::{Context, Document};
-use sched_proto::convert::{self, from_wire, to_wire};
-use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::limits::{SUBMIT_MANY_ITEMS_MAX, check_count};
 use sched_proto::v1::{
-    Failure, FailureKind, SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, action::Kind,
-    schedule::Form, submit_result,
+    SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, action::Kind, schedule::Form,
+    submit_result,
 };
+use sched_raft::ProposeError;
 use std::sync::Arc;
 use tonic::Status;
 
-/// When to assign the run of a task that is due immediately.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum AssignMode {
-    /// Assign the run in the same log entry that accepts the task, if a worker has a free slot. This is used only when a single task is
-    /// submitted.
-    Now,
-    /// Leave the run to the dispatcher, which assigns many runs in one log entry.
-    Later,
-}
-
 /// Submits one task.
 pub(crate) async fn submit_one(api: &CallerApi, request: SubmitRequest) -> Result<TaskReply, Status> {
-    match submit_batch(api, vec![request], AssignMode::Now).await.pop() {
-        Some(Ok(reply)) => Ok(reply),
-        Some(Err(failure)) => Err(convert::status_from_failure(&failure)),
+    match submit_batch(api, vec![request]).await?.pop() {
+        Some(result) => result.map_err(|error| status::from_propose_error(&error)),
         None => Err(status::internal_error("a submit without a result")),
     }
 }
 
 /// Submits several tasks, each of which is accepted or rejected separately.
-pub(crate) async fn submit_many(api: &CallerApi, request: SubmitManyRequest) -> Result<SubmitManyReply, Status> {
-    if request.items.len() > SUBMIT_MANY_ITEMS_MAX {
-        let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
-        return Err(status::invalid_field("items", problem));
-    }
-    let results = submit_batch(api, request.items, AssignMode::Later).await;
-    Ok(SubmitManyReply { results: results.into_iter().map(to_submit_result).collect() })
-}
-
-fn to_submit_result(item: Result<TaskReply, Failure>) -> SubmitResult {
-    let result = match item {
-        Ok(reply) => submit_result::Result::Accepted(reply),
-        Err(failure) => submit_result::Result::Refused(failure),
-    };
-    SubmitResult { result: Some(result) }
+pub(crate) async fn submit_many(api: &CallerApi, request: SubmitManyRequest) -> Result<SubmitManyReply, ApiError> {
+    check_count("items", request.items.len(), SUBMIT_MANY_ITEMS_MAX)?;
+    let results = submit_batch(api, request.items).await?.into_iter().map(|result| SubmitResult {
+        result: Some(match result {
+            Ok(reply) => submit_result::Result::Accepted(reply),
+            Err(error) => submit_result::Result::Refused(status::to_failure(&error)),
+        }),
+    });
+    Ok(SubmitManyReply { results: results.collect() })
 }
 
 /// Validates tasks, proposes the valid ones together, and returns one result per task, in order.
 async fn submit_batch(
     api: &CallerApi,
     requests: Vec<SubmitRequest>,
-    assign: AssignMode,
-) -> Vec<Result<TaskReply, Failure>> {
+) -> Result<Vec<Result<TaskReply, ProposeError>>, ApiError> {
     let count = requests.len();
     let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
-    let Ok(requests) = read_documents(api, requests).await else {
-        return vec![Err(task_preparation_failure()); count];
-    };
-    let now = if requests.iter().flatten().any(depends_on_time) {
-        match api.leader_time().await {
-            Ok(now) => now,
-            Err(reject) => return vec![Err(convert::failure_from_reject(&reject)); count],
-        }
-    } else {
-        api.clock.now()
-    };
+    let requests = read_documents(api, requests).await?;
+    let now = if requests.iter().flatten().any(depends_on_time) { api.leader_time().await? } else { api.clock.now() };
     // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let basis = SubmitContext::new(api, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
@@ -102,46 +77,43 @@ async fn submit_batch(
         Ok::<_, Rejection>((item, warnings))
     };
     let prepared = if is_expensive {
-        match api.auth.effort.run_each(api.caller.principal, requests, prepare).await {
-            Ok(prepared) => prepared,
-            Err(_) => return vec![Err(task_preparation_failure()); count],
-        }
+        api.auth.effort.run_each(api.caller.principal, requests, prepare).await?
     } else {
         requests.into_iter().map(prepare).collect()
     };
     let (mut items, mut answers) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for item in prepared {
-        answers.push(match item {
-            Ok((item, warnings)) => {
-                items.push(item);
-                Ok(warnings)
-            }
-            Err(reject) => Err(convert::failure_from_reject(&reject)),
-        });
+        answers.push(item.map(|(item, warnings)| {
+            items.push(item);
+            warnings
+        }));
     }
-    let term = api.leadership.term().filter(|_| assign == AssignMode::Now);
+    // The run of a single task is assigned in the same log entry. For many tasks, the dispatcher needs only one more entry.
+    let term = api.leadership.term().filter(|_| count == 1);
     let reservation =
         term.as_ref().and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
     let sessions = reservation.iter().map(|reservation| reservation.session);
     items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
     let mut results =
         if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await }.into_iter();
-    let mut replies: Vec<_> = answers
-        .into_iter()
-        .map(|answer: Result<Vec<String>, Failure>| {
-            let warnings = answer?;
-            to_submit_reply(api, results.next()).map(|reply| TaskReply { warnings, ..reply })
-        })
-        .collect();
+    let to_reply = |answer: Result<Vec<String>, Rejection>| -> Result<TaskReply, ProposeError> {
+        let warnings = answer.map_err(ProposeError::Reject)?;
+        let reply = results.next().unwrap_or(Err(ProposeError::Stopped))?;
+        api.counters.submitted.add(1);
+        let reused =
+            || ProposeError::Reject(Rejection::invalid("request", "the request key was used for another call"));
+        Ok(TaskReply { warnings, ..to_wire::task_reply(&reply).ok_or_else(reused)? })
+    };
+    let mut replies: Vec<_> = answers.into_iter().map(to_reply).collect();
     if !advised.is_empty() {
         add_advice(api, advised, &mut replies).await;
     }
-    replies
+    Ok(replies)
 }
 
 /// Computes the expensive warnings, and adds them to the replies at `positions`. The tasks are already accepted, so a failure here only
 /// loses warnings.
-async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Result<TaskReply, Failure>]) {
+async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Result<TaskReply, ProposeError>]) {
     let tasks =
         positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
     let (leadership, view) = (api.leadership.clone(), api.replica.view());
@@ -151,10 +123,6 @@ async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Resul
             reply.warnings.extend(warnings);
         }
     }
-}
-
-fn task_preparation_failure() -> Failure {
-    convert::failure(FailureKind::Internal, "a task could not be prepared")
 }
 
 /// Parses the task document in each request, and replaces the document with the task that it describes.
@@ -192,21 +160,6 @@ fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirem
     let is_ready = spec.schedule == Schedule::Now && policy.run.group.is_none() && !policy.run.each_worker;
     is_ready
         .then(|| WorkerRequirements::for_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
-}
-
-fn to_submit_reply(
-    api: &ApiContext,
-    result: Option<Result<Reply, sched_raft::ProposeError>>,
-) -> Result<TaskReply, Failure> {
-    match result {
-        Some(Ok(reply)) => {
-            api.counters.submitted.add(1);
-            to_wire::task_reply(&reply)
-                .ok_or_else(|| convert::failure(FailureKind::Invalid, "the request key was used for another call"))
-        }
-        Some(Err(e)) => Err(status::to_failure(&e)),
-        None => Err(convert::failure(FailureKind::OutcomeUnknown, "the proposal was not answered")),
-    }
 }
 
 /// Whether a wrong clock could change the task's first run time, or cause the task to be rejected.
