@@ -153,9 +153,8 @@ serve! {
     }
 
     async fn nodes(&self, request: Request<NodesRequest>) -> RpcResult<NodesReply> {
-        let metadata = request.metadata().clone();
-        split_request(request)?;
-        Ok(Response::new(overview::list_nodes(&self.api, &metadata).await))
+        let metadata = request.metadata().clone(); let (api, _) = self.split(request)?;
+        Ok(Response::new(overview::list_nodes(&api, &metadata).await?))
     }
 
     async fn check(&self, request: Request<CheckRequest>) -> RpcResult<CheckReply> {
@@ -171,7 +170,7 @@ serve! {
         // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was already forwarded once. The leader
         // has the best information about the nodes, and after the membership change another node may be the leader.
         metadata.remove(FORWARDED_FOR);
-        Ok(Response::new(overview::list_nodes(&self.api, &metadata).await))
+        Ok(Response::new(overview::list_nodes(&api, &metadata).await?))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {

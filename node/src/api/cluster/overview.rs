@@ -19,8 +19,7 @@ use sched_core::workers::session::serves_users;
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, is_forwarded, set_forwarded_for};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
-    ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState, SchedulerState, StatusReply,
-    StatusRequest,
+    ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, ReplicaState, SchedulerState, StatusReply, StatusRequest,
 };
 use sched_raft::Role;
 use std::time::Duration;
@@ -69,7 +68,7 @@ pub(crate) async fn status(api: &CallerApi, metadata: &MetadataMap) -> Result<St
         // If another node forwarded the call to this follower, skip the quorum check, because the forwarding node wants this follower's own
         // view.
         is_for_client = !is_forwarded(metadata) || api.is_leading();
-        confirmed = is_for_client && quorum_confirms_read(api).await;
+        confirmed = is_for_client && matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())));
         wait_for_member_contact(api).await;
     }
     let view = api.replica.view();
@@ -79,10 +78,6 @@ pub(crate) async fn status(api: &CallerApi, metadata: &MetadataMap) -> Result<St
         problems::add_to_status(api, &mut reply, &view, &access).or_stop();
     }
     Ok(reply)
-}
-
-async fn quorum_confirms_read(api: &ApiContext) -> bool {
-    matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())))
 }
 
 /// Adds this node's own data to the leader's reply.
@@ -120,12 +115,16 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
     };
     let hidden = api.replica.members().into_iter().filter(only_makes_backups).count() as u64;
     let state = if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
+    let term = api.leadership.term();
+    let members = health_snapshot::members(api, term.as_deref());
+    let points = meta.compare.iter().filter(|point| point.index > 0);
+    let compare = points.map(|point| ComparePoint { log_index: point.index, hash: point.hash }).collect();
     let reply = StatusReply {
         state: state.into(),
         shutdown_message: meta.shutdown.clone().unwrap_or_default(),
         leader: role.leader.as_ref().map(|leader| leader.node.0),
         term: role.term,
-        nodes: members(api, &role),
+        nodes: members.into_iter().map(|health| member_to_wire(api, &role, health)).collect(),
         confirmed,
         node: api.replica.node().0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -134,10 +133,10 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         now_unix_ms: api.clock.now().as_millis(),
         workers: u32::try_from(meta.sessions.saturating_sub(hidden)).unwrap_or(u32::MAX),
         slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
-        refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
-        clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),
+        refuses_work: term.as_ref().is_some_and(|term| term.refuses_work()),
+        clocks_apart: term.as_ref().is_some_and(|term| term.has_clock_skew()),
         state_unix_ms: meta.now.as_millis(),
-        replica: Some(replica_state(view)),
+        replica: Some(ReplicaState { level: meta.level, supported_level: SUPPORTED_FEATURE_LEVEL_MAX, compare }),
         counts_hidden: !access.rights.namespaces.is_any(),
         ..StatusReply::default()
     };
@@ -170,34 +169,9 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
     }
 }
 
-fn replica_state(view: &impl View) -> ReplicaState {
-    let meta = state::read_counters_and_flags(view).or_stop();
-    let points = meta.compare.iter().filter(|point| point.index > 0);
-    let on_wire = |point: &tables::HashCheckpoint| ComparePoint { log_index: point.index, hash: point.hash };
-    ReplicaState {
-        level: meta.level,
-        supported_level: SUPPORTED_FEATURE_LEVEL_MAX,
-        compare: points.map(on_wire).collect(),
-    }
-}
-
-pub(crate) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
-    if let Some(mut leader) = remote_leader_client(api, metadata) {
-        let request = forwarded_request(api, metadata, NodesRequest {});
-        let outcome = timeout(ANSWER_TIMEOUT, leader.nodes(request)).await;
-        if let Ok(Ok(reply)) = outcome {
-            return reply.into_inner();
-        }
-    }
-    let confirmed = quorum_confirms_read(api).await;
-    wait_for_member_contact(api).await;
-    let role = api.role();
-    NodesReply { nodes: members(api, &role), confirmed }
-}
-
-fn members(api: &ApiContext, role: &Role) -> Vec<Node> {
-    let members = health_snapshot::members(api, api.leadership.term().as_deref());
-    members.into_iter().map(|health| member_to_wire(api, role, health)).collect()
+pub(crate) async fn list_nodes(api: &CallerApi, metadata: &MetadataMap) -> Result<NodesReply, Status> {
+    let StatusReply { nodes, confirmed, .. } = status(api, metadata).await?;
+    Ok(NodesReply { nodes, confirmed })
 }
 
 fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
