@@ -13,12 +13,9 @@ use sched_core::command::{AccessChange, Command, CommandWithOrigin, Entry, Reply
 use sched_core::limits::RECORD_BYTES_MAX;
 use sched_core::tables::codec::{self, DecodeError, Kind};
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
-use sched_core::tables::{self, StagedView, Table, View};
+use sched_core::tables::{self, StagedView};
 use sched_core::{NodeId, StorageFault, Timestamp};
-use sched_storage::{
-    AppliedState, DataDir, LogPosition, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError,
-    describe_other_format,
-};
+use sched_storage::{DataDir, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError, describe_other_format};
 use sched_trust::TrustError;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -145,7 +142,10 @@ async fn populate_data_dir(
         format!("restored from a backup of {}; stop the old cluster, then run `schedcli start`", backup.head.at);
     end_sessions(&group, message)?;
     if revoke_tokens {
-        revoke_all_tokens(&group)?;
+        let ids = tables::keys::AccessToken::prefix().ids(&group.state.view(), usize::MAX)?;
+        for id in ids {
+            apply_offline(&group, Command::Access(Box::new(AccessChange::RevokeToken { id })))?;
+        }
     }
     let key = keys::restore(path, keys)?;
     let index = restored_cluster_first_log_index(wall_clock_now().max(backup.head.at));
@@ -174,62 +174,32 @@ fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
 
 /// Shuts the scheduler down, and takes back all runs from the workers of the old cluster.
 fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
-    let mut tables = OfflineTables::new(group)?;
     // Skip all ids that could have been issued since the backup, either by the old cluster or by a cluster restored earlier from the same
     // backup.
     let age_ms = wall_clock_now().millis_since(state::read_counters_and_flags(&group.state.view())?.now);
     let skipped_ids = (u64::try_from(age_ms / 1000).unwrap_or(0) + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
-    tables.apply(Command::Restored { message, skipped_ids })?;
+    apply_offline(group, Command::Restored { message, skipped_ids })?;
     let sessions = state::sessions(&group.state.view())?;
     for (session, _) in sessions {
-        while matches!(tables.apply(Command::SessionAbandon { session })?, Reply::Count { more: true, .. }) {}
+        while matches!(apply_offline(group, Command::SessionAbandon { session })?, Reply::Count { more: true, .. }) {}
     }
     Ok(())
 }
 
-fn revoke_all_tokens(group: &RaftGroupStorage) -> Result<(), RestoreError> {
-    let mut tables = OfflineTables::new(group)?;
-    let (from, to) = tables::keys::AccessToken::all();
-    let tokens = group.state.view().scan(Table::Access, &from, &to, usize::MAX)?;
-    for id in tokens.iter().filter_map(|(key, _)| tables::keys::AccessToken::decode(key)) {
-        tables.apply(Command::Access(Box::new(AccessChange::RevokeToken { id })))?;
-    }
-    Ok(())
-}
-
-/// Applies commands directly to the restored tables, as if the commands were the next entries in the Raft log.
-struct OfflineTables<'a> {
-    group: &'a RaftGroupStorage,
-    membership: Vec<u8>,
-    last: LogPosition,
-}
-
-impl<'a> OfflineTables<'a> {
-    fn new(group: &'a RaftGroupStorage) -> Result<Self, RestoreError> {
-        let AppliedState { last, membership } = group.state.applied_state()?;
-        let last = last.ok_or_else(|| StorageFault::Inconsistent("nothing was ever applied".to_owned()))?;
-        Ok(Self { group, membership, last })
-    }
-
-    fn apply(&mut self, command: Command) -> Result<Reply, RestoreError> {
-        self.last.index += 1;
-        let at = apply::LogPosition { index: self.last.index, term: self.last.term };
-        let entry = Entry {
-            term: at.term,
-            // Use the earliest timestamp, so that the stored time does not advance until the new cluster has confirmed its own clock.
-            now: Timestamp::MIN,
-            items: vec![CommandWithOrigin::from_leader(command)],
-        };
-        let mut staged = StagedView::new(self.group.state.view());
-        let outcome = apply_entry(&mut staged, at, &entry)?.pop();
-        let applied = AppliedState { last: Some(self.last), membership: self.membership.clone() };
-        self.group.state.write(staged.into_changes(), &applied)?;
-        match outcome.map(|outcome| outcome.reply) {
-            Some(Ok(reply)) => Ok(reply),
-            Some(Err(reject)) => Err(StorageFault::Inconsistent(reject.to_string()).into()),
-            None => Err(StorageFault::Inconsistent("a command had no outcome".to_owned()).into()),
-        }
-    }
+/// Applies a command directly to the restored tables, as if it were the next entry in the Raft log.
+fn apply_offline(group: &RaftGroupStorage, command: Command) -> Result<Reply, RestoreError> {
+    let inconsistent = |problem: &str| StorageFault::Inconsistent(problem.to_owned());
+    let mut applied = group.state.applied_state()?;
+    let last = applied.last.as_mut().ok_or_else(|| inconsistent("nothing was ever applied"))?;
+    last.index += 1;
+    let at = apply::LogPosition { index: last.index, term: last.term };
+    // Use the earliest timestamp, so that the stored time does not advance until the new cluster has confirmed its own clock.
+    let entry = Entry { term: at.term, now: Timestamp::MIN, items: vec![CommandWithOrigin::from_leader(command)] };
+    let mut staged = StagedView::new(group.state.view());
+    let outcome =
+        apply_entry(&mut staged, at, &entry)?.pop().ok_or_else(|| inconsistent("a command had no outcome"))?;
+    group.state.write(staged.into_changes(), &applied)?;
+    Ok(outcome.reply.map_err(|reject| inconsistent(&reject.to_string()))?)
 }
 
 /// An open backup.
@@ -332,17 +302,10 @@ impl Backup {
         self.file.seek(SeekFrom::Start(self.files_at)).map_err(failed)?;
         let mut buffer = vec![0; CHUNK_BYTES];
         for file in &self.manifest.files {
-            let mut offset = 0;
-            loop {
-                let left = file.size - offset;
-                let length = usize::try_from(left).unwrap_or(usize::MAX).min(CHUNK_BYTES);
-                let chunk = &mut buffer[..length];
+            for offset in (0..file.size.max(1)).step_by(CHUNK_BYTES) {
+                let chunk = &mut buffer[..(file.size - offset).min(CHUNK_BYTES as u64) as usize];
                 self.file.read_exact(chunk).map_err(failed)?;
                 each(file, offset, chunk)?;
-                offset += length as u64;
-                if offset == file.size {
-                    break;
-                }
             }
         }
         Ok(())

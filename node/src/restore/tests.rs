@@ -8,12 +8,13 @@ use sched_core::run::RunState;
 use sched_core::run::WaitReason::{Delayed, Ready};
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
+use sched_storage::{AppliedState, LogPosition};
 use sched_trust::{ClusterKey, EncryptedValue};
 use std::fs;
 
 const PASSPHRASE: &[u8] = b"correct horse";
 
-fn submit(tables: &mut OfflineTables<'_>, delivery: &str) -> TaskId {
+fn submit(group: &RaftGroupStorage, delivery: &str) -> TaskId {
     let spec = TaskSpec {
         policy: PolicySpec::parse([("delivery", delivery.to_owned())]).unwrap(),
         ..TaskSpec::new(Schedule::Now, EncodedAction::default())
@@ -23,37 +24,37 @@ fn submit(tables: &mut OfflineTables<'_>, delivery: &str) -> TaskId {
         spec: Box::new(spec),
         first: NextRun::Never,
     };
-    match tables.apply(submit).unwrap() {
+    match apply_offline(group, submit).unwrap() {
         Reply::Task { id, .. } => id,
         other => panic!("{other:?}"),
     }
 }
 
 /// Starts the first run of a task on a worker.
-fn start_first_run(tables: &mut OfflineTables<'_>, task: TaskId, session: SessionId) {
+fn start_first_run(group: &RaftGroupStorage, task: TaskId, session: SessionId) {
     let run = RunId::new(task, 1);
     let items = vec![AssignItem::new(run, session)];
-    let Reply::Assigned(tokens) = tables.apply(Command::Assign { items }).unwrap() else {
+    let Reply::Assigned(tokens) = apply_offline(group, Command::Assign { items }).unwrap() else {
         panic!("not assigned");
     };
     let token: AttemptToken = tokens[0].unwrap();
     // Only at-most-once runs need a grant.
-    let _ = tables.apply(Command::Grant { run, token, session, position: None });
+    let _ = apply_offline(group, Command::Grant { run, token, session, position: None });
 }
 
 /// Makes a backup of a cluster in which an at-most-once and an at-least-once run are under way. Returns the ids of their tasks.
 fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
     let data = DataDir::open(&folder.join("old")).unwrap();
     let group = data.open_raft_group().unwrap();
-    let mut tables =
-        OfflineTables { group: &group, membership: Vec::new(), last: LogPosition { term: 1, node: 0, index: 0 } };
-    let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&mut tables, delivery));
-    let opened = tables.apply(session_open_command());
+    let applied = AppliedState { last: Some(LogPosition { term: 1, node: 0, index: 0 }), membership: Vec::new() };
+    group.state.write(StagedView::new(group.state.view()).into_changes(), &applied).unwrap();
+    let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&group, delivery));
+    let opened = apply_offline(&group, session_open_command());
     let Reply::Session { id: session, .. } = opened.unwrap() else {
         panic!("no session");
     };
     for task in tasks {
-        start_first_run(&mut tables, task, session);
+        start_first_run(&group, task, session);
     }
     assert_eq!(state::read_counters_and_flags(&group.state.view()).unwrap().running, 2);
 
