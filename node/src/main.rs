@@ -95,20 +95,23 @@ enum Command {
     /// old and the new cluster.
     #[command(after_help = "Example:\n  schedcli cluster backup sched.backup\n  \
         schednode restore sched.backup --data-dir /var/lib/sched\n  schednode run --data-dir /var/lib/sched …\n  schedcli start")]
-    Restore {
-        /// The backup: a file, s3://BUCKET/FILE, or s3://BUCKET/FOLDER for the newest backup in that folder.
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-        /// The data folder.
-        #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
-        data_dir: PathBuf,
-        /// File with the passphrase, if the cluster key in the backup is encrypted.
-        #[arg(long, value_name = "FILE")]
-        passphrase_file: Option<PathBuf>,
-        /// Revokes all tokens in the backup. Without this flag, tokens revoked since the backup was made become valid again.
-        #[arg(long)]
-        revoke_tokens: bool,
-    },
+    Restore(RestoreArgs),
+}
+
+#[derive(clap::Args)]
+struct RestoreArgs {
+    /// The backup: a file, s3://BUCKET/FILE, or s3://BUCKET/FOLDER for the newest backup in that folder.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// The data folder.
+    #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
+    data_dir: PathBuf,
+    /// File with the passphrase, if the cluster key in the backup is encrypted.
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+    /// Revokes all tokens in the backup. Without this flag, tokens revoked since the backup was made become valid again.
+    #[arg(long)]
+    revoke_tokens: bool,
 }
 
 /// The flags that `-h` shows.
@@ -167,9 +170,9 @@ impl From<StartError> for Failure {
     }
 }
 
-/// Writes requested output to stdout.
-fn print(text: &str) -> Result<(), Failure> {
-    daemon::print(text).map_err(|e| failed(format!("standard output: {e}")))
+/// Writes requested output to stdout, which is the last step of a command.
+fn print(text: &str) -> Result<ExitCode, Failure> {
+    daemon::print(text).map(|()| ExitCode::SUCCESS).map_err(|e| failed(format!("standard output: {e}")))
 }
 
 fn main() -> ExitCode {
@@ -180,36 +183,21 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode, Failure> {
     match command {
-        Command::Run(source) => {
-            let mut config = Config::resolve(source.settings()?)?;
-            config.restrict_tasks(false)?;
-            let listeners = Listeners::bind(&mut config)?;
-            serve(config, listeners, false)
-        }
-        Command::Dev(source) => {
-            let (config, listeners) = prepare_dev_cluster(source.settings()?)?;
-            serve(config, listeners, true)
-        }
+        Command::Run(source) => serve(Config::resolve(source.settings()?)?, false),
+        Command::Dev(source) => serve(prepare_dev_cluster(source.settings()?)?, true),
         Command::Config { source, json } => {
             let mut config = resolve_for_display(source.settings()?)?;
             config.restrict_tasks(false)?;
-            print(&if json { config::to_json(&config) + "\n" } else { config::to_toml(&config) })?;
-            Ok(ExitCode::SUCCESS)
+            print(&if json { config::to_json(&config) + "\n" } else { config::to_toml(&config) })
         }
-        Command::Setup(args) => {
-            print(&setup::set_up(&args).map_err(failed)?)?;
-            Ok(ExitCode::SUCCESS)
-        }
+        Command::Setup(args) => print(&setup::set_up(&args).map_err(failed)?),
         Command::Key => {
             let key = ClusterKey::generate().map_err(failed)?;
             keep_output_private();
-            print(&key.to_pem())?;
-            Ok(ExitCode::SUCCESS)
+            print(&key.to_pem())
         }
         Command::Check { data_dir } => check_data_folder(&data_dir),
-        Command::Restore { file, data_dir, passphrase_file, revoke_tokens } => {
-            run_restore(&file, &data_dir, passphrase_file.as_deref(), revoke_tokens)
-        }
+        Command::Restore(args) => run_restore(&args),
     }
 }
 
@@ -248,19 +236,14 @@ fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
     Ok(if report.sound { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
 }
 
-fn run_restore(
-    file: &Path,
-    data_dir: &Path,
-    passphrase_file: Option<&Path>,
-    revoke_tokens: bool,
-) -> Result<ExitCode, Failure> {
+fn run_restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     umask::keep_files_private();
     let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())));
-    let passphrase = passphrase_file.map(read).transpose()?;
+    let passphrase = args.passphrase_file.as_deref().map(read).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
-    let restored = build_async_runtime()?.block_on(restore(file, data_dir, passphrase, revoke_tokens));
+    let restored = build_async_runtime()?.block_on(restore(&args.file, &args.data_dir, passphrase, args.revoke_tokens));
     let restored = restored.map_err(failed)?;
-    let (folder, key) = (data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
+    let (folder, key) = (args.data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
     let mut text = format!(
         "restored {} tasks as of {}, node {}; the scheduler is shut down\n\
          next: schednode run --data-dir {folder}{key} …\n      \
@@ -283,13 +266,12 @@ fn run_restore(
     if !restored.has_key {
         text += "the backup has no cluster key: use the old one, or a new one from `schednode key`, and set the secrets again\n";
     }
-    print(&text)?;
-    Ok(ExitCode::SUCCESS)
+    print(&text)
 }
 
 /// Fills in the missing settings for a single-node cluster. By default, the node uses `DEV_FOLDER` for its data and listens on the first
 /// free ports.
-fn prepare_dev_cluster(mut settings: Settings) -> Result<(Config, Listeners), Failure> {
+fn prepare_dev_cluster(mut settings: Settings) -> Result<Config, ConfigError> {
     let folder = settings.data_dir.get_or_insert_with(|| PathBuf::from(DEV_FOLDER));
     if let Ok(absolute) = std::path::absolute(&*folder) {
         *folder = absolute;
@@ -298,11 +280,7 @@ fn prepare_dev_cluster(mut settings: Settings) -> Result<(Config, Listeners), Fa
     settings.peer_listen.get_or_insert_with(|| free_address(7500));
     settings.common.log.get_or_insert_with(|| DEV_LOG_FILTER.to_owned());
     settings.initial_cluster = None;
-    let mut config = Config::resolve(settings)?;
-    config.restrict_tasks(true)?;
-    let listeners = Listeners::bind(&mut config)?;
-    config.initial_cluster = vec![config.peer_advertise.clone()];
-    Ok((config, listeners))
+    Config::resolve(settings)
 }
 
 /// Returns a loopback address with the lowest free port, starting at `first`. The port is not reserved: if another process takes it before
@@ -317,7 +295,12 @@ fn build_async_runtime() -> Result<Runtime, Failure> {
     daemon::runtime().map_err(|e| failed(format!("the runtime could not be started: {e}")))
 }
 
-fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Failure> {
+fn serve(mut config: Config, dev: bool) -> Result<ExitCode, Failure> {
+    config.restrict_tasks(dev)?;
+    let listeners = Listeners::bind(&mut config)?;
+    if dev {
+        config.initial_cluster = vec![config.peer_advertise.clone()];
+    }
     init_logging(&config.log, config.log_format);
     build_async_runtime()?.block_on(async {
         let mut signals = Signals::install().map_err(|e| failed(format!("signals cannot be received: {e}")))?;
