@@ -5,7 +5,7 @@
 //! the oldest incomplete message is dropped, because well-behaved clients complete their messages within milliseconds.
 
 use axum::body::{Bytes, HttpBody};
-use futures::task::AtomicWaker;
+use futures::channel::oneshot;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -40,14 +40,7 @@ struct MemoryUsage {
     begun: u64,
     /// The incomplete messages, oldest first. Each entry holds the message's size, and a signal that tells the reader if the message is
     /// dropped.
-    messages: BTreeMap<u64, (usize, Arc<MessageDroppedSignal>)>,
-}
-
-/// Notifies the async task that is reading an incomplete message when that message is dropped.
-#[derive(Debug, Default)]
-struct MessageDroppedSignal {
-    is_dropped: AtomicBool,
-    reader: AtomicWaker,
+    messages: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
 }
 
 /// Memory used by one incomplete message.
@@ -55,7 +48,8 @@ struct MessageDroppedSignal {
 struct PartialMessage {
     memory: Arc<MemoryBudget>,
     number: u64,
-    dropped: Arc<MessageDroppedSignal>,
+    /// Completes when the budget drops the message, and with it the sender.
+    dropped: oneshot::Receiver<()>,
 }
 
 impl MemoryBudget {
@@ -64,11 +58,11 @@ impl MemoryBudget {
     }
 
     fn begin_message(self: &Arc<Self>) -> PartialMessage {
-        let dropped = Arc::new(MessageDroppedSignal::default());
+        let (sender, dropped) = oneshot::channel();
         let mut held = self.held.lock();
         held.begun += 1;
         let number = held.begun;
-        held.messages.insert(number, (0, dropped.clone()));
+        held.messages.insert(number, (0, sender));
         PartialMessage { memory: self.clone(), number, dropped }
     }
 }
@@ -82,11 +76,9 @@ impl PartialMessage {
             held.bytes += bytes;
         }
         while held.bytes > self.memory.bytes_max
-            && let Some((_, (size, dropped))) = held.messages.pop_first()
+            && let Some((_, (size, _))) = held.messages.pop_first()
         {
             held.bytes -= size;
-            dropped.is_dropped.store(true, Ordering::Release);
-            dropped.reader.wake();
         }
     }
 }
@@ -201,12 +193,11 @@ impl LimitedBody {
 
     /// Returns an error once the message has been dropped to free memory, or has missed its deadline.
     fn poll_limits(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        if let Some(part) = &self.part {
-            part.dropped.reader.register(cx.waker());
-            if part.dropped.is_dropped.load(Ordering::Acquire) {
-                let text = "too many incomplete messages are being received; send this one again";
-                return Poll::Ready(Status::resource_exhausted(text));
-            }
+        if let Some(part) = &mut self.part
+            && Pin::new(&mut part.dropped).poll(cx).is_ready()
+        {
+            let text = "too many incomplete messages are being received; send this one again";
+            return Poll::Ready(Status::resource_exhausted(text));
         }
         let missing = match &self.framing {
             Some(framing) if !self.single && framing.is_between_messages() => return Poll::Pending,
@@ -230,8 +221,7 @@ impl HttpBody for LimitedBody {
         match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
-                    let data = data.clone();
-                    self.record_data(&data);
+                    self.record_data(data);
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
