@@ -11,7 +11,6 @@ use sched_trust::{Listener, Peer};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -33,104 +32,56 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// to justify a system call.
 const UNCOALESCED_WRITE_BYTES_MIN: usize = 4096;
 
-/// The open connections.
-#[derive(Default)]
-struct OpenConnections {
-    connections: Mutex<BTreeMap<u64, (IpAddr, Arc<Connection>)>>,
+/// The open connections, by their numbers.
+type OpenConnections = Mutex<BTreeMap<u64, Arc<Connection>>>;
+
+/// Closes one idle connection. Prefers the IP address with the most connections, and picks the oldest idle connection from that address.
+fn close_idle(open: &OpenConnections) {
+    let mut open = open.lock();
+    let mut of_address: HashMap<_, usize> = HashMap::new();
+    for connection in open.values() {
+        *of_address.entry(connection.address()).or_default() += 1;
+    }
+    let idle = open.values().filter(|connection| connection.is_idle());
+    if let Some(oldest) = idle.min_by_key(|connection| Reverse(of_address[&connection.address()])).cloned() {
+        open.remove(&oldest.number());
+        oldest.close();
+    }
 }
 
-impl OpenConnections {
-    fn register(self: &Arc<Self>, from: IpAddr, connection: Arc<Connection>) -> ConnectionRegistration {
-        let number = connection.number();
-        let mut open = self.connections.lock();
-        open.insert(number, (from, connection));
-        ConnectionRegistration { open: self.clone(), number }
-    }
-
-    /// Closes one idle connection. Prefers the IP address with the most connections, and picks the oldest idle connection from that
-    /// address.
-    fn close_idle(&self) {
-        let mut open = self.connections.lock();
-        let mut of_address: HashMap<IpAddr, usize> = HashMap::new();
-        for (address, _) in open.values() {
-            *of_address.entry(*address).or_default() += 1;
+/// Returns a stream of accepted connections. If the connection limit is reached and no connection is idle, a new connection waits briefly.
+pub(super) fn accept(listener: Listener, shared: Arc<SharedNodeState>) -> impl Stream<Item = io::Result<ClientStream>> {
+    let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
+    let open = Arc::new(OpenConnections::default());
+    futures::stream::unfold(listener, move |mut listener| {
+        let (shared, permits, open) = (shared.clone(), permits.clone(), open.clone());
+        async move {
+            let (io, from) = listener.accept().await?;
+            let permit = loop {
+                if permits.available_permits() == 0 {
+                    close_idle(&open);
+                }
+                if let Ok(permit) = timeout(IDLE_CHECK_INTERVAL, permits.clone().acquire_owned()).await {
+                    break permit.ok()?;
+                }
+            };
+            shared.counters.connections.add(1);
+            let peer = Peer::from_tls_stream(&io, shared.keys.fingerprint());
+            let connection = Connection::new(&shared, peer, from.ip().to_canonical());
+            open.lock().insert(connection.number(), connection.clone());
+            let first = Some(FirstBytesTimer { seen: 0, timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)) });
+            let stream = ClientStream {
+                io,
+                gather: WriteCoalescer::default(),
+                first,
+                connection,
+                shared,
+                open,
+                _permit: permit,
+            };
+            Some((Ok(stream), listener))
         }
-        let idle = open.iter().filter(|(_, (_, connection))| connection.is_idle());
-        let first = idle.min_by_key(|(number, (address, _))| (Reverse(of_address.get(address)), **number));
-        if let Some(number) = first.map(|(number, _)| *number)
-            && let Some((_, connection)) = open.remove(&number)
-        {
-            connection.close();
-        }
-    }
-}
-
-/// Registration of an open connection; dropping it removes the connection.
-struct ConnectionRegistration {
-    open: Arc<OpenConnections>,
-    number: u64,
-}
-
-impl Drop for ConnectionRegistration {
-    fn drop(&mut self) {
-        let mut open = self.open.connections.lock();
-        open.remove(&self.number);
-    }
-}
-
-/// Accepts connections.
-pub(super) struct Acceptor {
-    listener: Listener,
-    permits: Arc<Semaphore>,
-    open: Arc<OpenConnections>,
-    shared: Arc<SharedNodeState>,
-}
-
-impl Acceptor {
-    pub(super) fn new(listener: Listener, shared: Arc<SharedNodeState>) -> Self {
-        let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
-        Self { listener, permits, open: Arc::default(), shared }
-    }
-
-    /// Returns a stream of accepted connections. If the connection limit is reached and no connection is idle, a new connection waits
-    /// briefly.
-    pub(super) fn accept(self) -> impl Stream<Item = io::Result<ClientStream>> {
-        futures::stream::unfold(self, |mut incoming| async move {
-            let guarded = incoming.accept_next_connection().await?;
-            Some((Ok(guarded), incoming))
-        })
-    }
-
-    async fn accept_next_connection(&mut self) -> Option<ClientStream> {
-        let (io, from) = self.listener.accept().await?;
-        let permit = self.acquire_permit().await?;
-        self.shared.counters.connections.add(1);
-        let first = FirstBytesTimer { seen: 0, timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)) };
-        let (peer, address) = (Peer::from_tls_stream(&io, self.shared.keys.fingerprint()), from.ip().to_canonical());
-        let connection = Connection::new(&self.shared, peer, address);
-        Some(ClientStream {
-            io,
-            gather: WriteCoalescer::default(),
-            first: Some(first),
-            connection: connection.clone(),
-            shared: self.shared.clone(),
-            _entered: self.open.register(address, connection),
-            _permit: permit,
-        })
-    }
-
-    /// Waits for a permit for one more connection. Returns `None` only if the semaphore is closed, which never happens.
-    async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
-            return Some(permit);
-        }
-        loop {
-            self.open.close_idle();
-            if let Ok(permit) = timeout(IDLE_CHECK_INTERVAL, self.permits.clone().acquire_owned()).await {
-                return permit.ok();
-            }
-        }
-    }
+    })
 }
 
 struct FirstBytesTimer {
@@ -169,13 +120,19 @@ pub(super) struct ClientStream {
     first: Option<FirstBytesTimer>,
     connection: Arc<Connection>,
     shared: Arc<SharedNodeState>,
-    _entered: ConnectionRegistration,
+    open: Arc<OpenConnections>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl ClientStream {
     fn poll_coalesce(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
         self.gather.poll(cx, self.connection.has_concurrent_requests(), bytes)
+    }
+}
+
+impl Drop for ClientStream {
+    fn drop(&mut self) {
+        self.open.lock().remove(&self.connection.number());
     }
 }
 

@@ -18,7 +18,6 @@ use crate::auth::cross_site::{self, AllowedHosts};
 use crate::auth::origin::{Connection, RequestGuard};
 use axum::Router;
 use body_limits::{LimitedBody, MemoryBudget};
-use connections::Acceptor;
 use http::{HeaderValue, Request, Response, Version, header};
 use http_body_util::BodyExt;
 use sched_trust::Listener;
@@ -111,7 +110,6 @@ pub(crate) async fn serve(
     });
     // Box the future right away, because the server moves it several times and a box is cheap to move.
     let service = service_fn(move |request| Box::pin(port.clone().handle(request)));
-    let incoming = Acceptor::new(listener, shared.clone());
     Server::builder()
         .accept_http1(true)
         .initial_stream_window_size(WINDOW_BYTES)
@@ -120,6 +118,6 @@ pub(crate) async fn serve(
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
-        .serve_with_incoming_shutdown(service, incoming.accept(), stop)
+        .serve_with_incoming_shutdown(service, connections::accept(listener, shared), stop)
         .await
 }
