@@ -5,7 +5,6 @@
 
 use crate::shared::SharedNodeState;
 use crate::{backup, clock};
-use sched_raft::Role;
 use sched_storage::DataDir;
 use sched_worker::{
     TaskOptions, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
@@ -13,90 +12,59 @@ use sched_worker::{
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
-/// When a node is removed from the cluster or its terminal is closed, the node waits up to this long for its runs to finish. Without this
-/// timeout, a run that has no time limit could go on forever.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
-
-/// The node's own worker.
-pub(crate) struct EmbeddedWorker {
-    handle: WorkerHandle,
-    leader: JoinHandle<()>,
-}
-
-impl EmbeddedWorker {
-    /// Starts the worker.
-    pub(crate) fn start(
-        shared: &Arc<SharedNodeState>,
-        data: &DataDir,
-        supervisor: PathBuf,
-    ) -> Result<Self, WorkerError> {
-        let (tx, nodes) = watch::channel(Vec::new());
-        let options = WorkerOptions {
-            name: shared.config.worker_name(),
-            slots: shared.config.slots,
-            labels: shared.config.labels.clone(),
-            dedicated: false,
-            temporary: false,
-            node: Some(shared.replica.node()),
-            dir: data.worker_dir(),
-            nodes,
-            clock: WorkerClock::new(clock::time_since_boot, clock::wall_clock_now),
-            supervisor,
-            containment: shared.config.containment,
-            mail: shared.mail_options(),
-            tasks: task_options(shared),
-            tracer: shared.tracer.clone(),
-            node_tasks: Some(Arc::new(backup::task::ClusterTaskExecutor(Arc::downgrade(shared)))),
-        };
-        let keys = shared.keys.clone();
-        let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
-        let handle = Worker::start(options, credentials)?;
-        let leader = tokio::spawn(keep_leader_address_updated(shared.clone(), tx));
-        tokio::spawn(watch_journal_failure(shared.clone(), handle.status()));
-        Ok(Self { handle, leader })
-    }
-
-    /// Ends all runs now, and returns how many there were.
-    pub(crate) async fn end_runs(&self) -> usize {
-        let running = self.handle.status().borrow().engine.running;
-        self.handle.shutdown().await;
-        running
-    }
-
-    /// Accepts no new runs from now on, and waits until the current runs have ended by themselves.
-    pub(crate) async fn drain(&self) {
-        self.handle.drain(DRAIN_TIMEOUT).await;
-    }
-
-    /// Stops the worker: see [`WorkerHandle::stop`].
-    pub(crate) async fn stop(self, drain_timeout: Duration) {
-        self.handle.stop(drain_timeout).await;
-        self.leader.abort();
-    }
-}
-
-fn task_options(shared: &SharedNodeState) -> TaskOptions {
+/// Starts the worker. `nodes` has the address of the leader.
+pub(crate) fn start(
+    shared: &Arc<SharedNodeState>,
+    data: &DataDir,
+    supervisor: PathBuf,
+    nodes: watch::Receiver<Vec<String>>,
+) -> Result<WorkerHandle, WorkerError> {
     let config = &shared.config;
-    TaskOptions { rules: config.owner.clone(), data_dir: config.data_dir.clone(), is_local: config.is_private() }
+    let options = WorkerOptions {
+        name: config.worker_name(),
+        slots: config.slots,
+        labels: config.labels.clone(),
+        dedicated: false,
+        temporary: false,
+        node: Some(shared.replica.node()),
+        dir: data.worker_dir(),
+        nodes,
+        clock: WorkerClock::new(clock::time_since_boot, clock::wall_clock_now),
+        supervisor,
+        containment: config.containment,
+        mail: shared.mail_options(),
+        tasks: TaskOptions {
+            rules: config.owner.clone(),
+            data_dir: config.data_dir.clone(),
+            is_local: config.is_private(),
+        },
+        tracer: shared.tracer.clone(),
+        node_tasks: Some(Arc::new(backup::task::ClusterTaskExecutor(Arc::downgrade(shared)))),
+    };
+    let keys = shared.keys.clone();
+    let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
+    let handle = Worker::start(options, credentials)?;
+    tokio::spawn(watch_journal_failure(shared.clone(), handle.status()));
+    Ok(handle)
 }
 
 /// Keeps the worker informed of the leader's address. If this node is the leader, the worker gets the node's local address instead of the
 /// advertised address.
-async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to: watch::Sender<Vec<String>>) {
+pub(crate) async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to: watch::Sender<Vec<String>>) {
     let this = shared.replica.node();
     let own = own_address(shared.config.listen);
     let mut roles = shared.replica.watch_role();
     loop {
-        let address: Vec<String> = leader_address(&roles.borrow_and_update(), this, &own).into_iter().collect();
-        to.send_if_modified(|known| {
-            let changed = *known != address;
-            known.clone_from(&address);
-            changed
-        });
+        // Ignore a leader without an address. A new member can learn who leads before it receives the member list, which contains the
+        // addresses.
+        let leader = roles.borrow_and_update().leader.clone().filter(|leader| !leader.client_address.is_empty());
+        let address =
+            Vec::from_iter(leader.map(|leader| if leader.node == this { own.clone() } else { leader.client_address }));
+        if *to.borrow() != address {
+            to.send_replace(address);
+        }
         if roles.changed().await.is_err() {
             return;
         }
@@ -110,13 +78,6 @@ async fn watch_journal_failure(shared: Arc<SharedNodeState>, mut status: watch::
         let advice = "the worker takes no more runs: repair or replace the disk, and start the node again";
         shared.worker_fault.get_or_init(|| format!("the worker's journal cannot be written: {reason}; {advice}"));
     }
-}
-
-fn leader_address(role: &Role, this: sched_core::NodeId, own: &str) -> Option<String> {
-    // Ignore a leader without an address. A new member can learn who leads before it receives the member list, which contains the
-    // addresses.
-    let leader = role.leader.as_ref().filter(|leader| !leader.client_address.is_empty())?;
-    Some(if leader.node == this { own.to_owned() } else { leader.client_address.clone() })
 }
 
 /// Returns the address at which this node reaches itself.

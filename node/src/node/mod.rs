@@ -13,7 +13,6 @@ pub mod open_files;
 use crate::clock::{self, Clock};
 use crate::config::Config;
 use crate::keys::{KeyError, Keys};
-use crate::node::embedded::EmbeddedWorker;
 use crate::node::enroll::EnrollmentService;
 use crate::node::key_upkeep::maintain_keys;
 use crate::node::open_files::SocketLimits;
@@ -29,14 +28,14 @@ use sched_raft::{BootstrapState, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
 use sched_trust::{Listener, TrustError, WebCertificate};
 use sched_worker::journal::JournalError;
-use sched_worker::{WorkerError, supervisor_client};
+use sched_worker::{WorkerError, WorkerHandle, supervisor_client};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -44,6 +43,9 @@ use tokio_util::sync::CancellationToken;
 /// How long a stopping node waits for its own worker to leave before the node hands over leadership. If the worker needs longer to finish
 /// its runs, it sends its goodbye message to the next leader.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_millis(500);
+/// When a node is removed from the cluster or its terminal is closed, the node waits up to this long for its runs to finish. Without this
+/// timeout, a run that has no time limit could go on forever.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for calls in progress to finish.
@@ -130,11 +132,11 @@ impl Listeners {
 /// A running node.
 pub struct Node {
     services: Services,
-    worker: Option<EmbeddedWorker>,
+    worker: Option<WorkerHandle>,
     server: JoinHandle<()>,
     server_stop: CancellationToken,
     /// Tasks that are aborted when the node stops.
-    background: [JoinHandle<()>; 4],
+    background: [JoinHandle<()>; 5],
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
     _consensus: ConsensusThread,
@@ -208,7 +210,9 @@ impl Node {
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
         let folder = &shared.config.data_dir;
+        let (leader_address, nodes) = watch::channel(Vec::new());
         let background = [
+            tokio::spawn(embedded::keep_leader_address_updated(shared.clone(), leader_address)),
             tokio::spawn(disk::monitor_free_space(shared.clock.clone(), shared.disk.clone(), folder.clone())),
             tokio::spawn(disk::reclaim_space(
                 shared.clock.clone(),
@@ -228,9 +232,14 @@ impl Node {
                 }
             }
         });
-        let worker = match shared.config.slots {
-            0 => None,
-            _ => start_worker(shared, &data, supervisor)?,
+        let worker = match (shared.config.slots > 0).then(|| embedded::start(shared, &data, supervisor, nodes)) {
+            // The cluster still relies on the node's vote and its copy of the data.
+            Some(Err(WorkerError::Journal(error @ (JournalError::Damaged { .. } | JournalError::Io { .. })))) => {
+                tracing::error!(%error, "worker not started; the node runs without it");
+                shared.worker_fault.get_or_init(|| error.to_string());
+                None
+            }
+            started => started.transpose()?,
         };
         Ok(Self { services, worker, server, server_stop, background, released, _consensus: consensus })
     }
@@ -301,16 +310,16 @@ impl Node {
     /// Stops the worker from accepting new runs, and waits until its current runs have ended.
     pub async fn drain_worker(&self) {
         if let Some(worker) = &self.worker {
-            worker.drain().await;
+            worker.drain(DRAIN_TIMEOUT).await;
         }
     }
 
     /// Terminates the runs of the node's worker, and stops it from accepting new runs. Returns the number of terminated runs.
     pub async fn end_runs(&self) -> usize {
-        match &self.worker {
-            Some(worker) => worker.end_runs().await,
-            None => 0,
-        }
+        let Some(worker) = &self.worker else { return 0 };
+        let running = worker.status().borrow().engine.running;
+        worker.shutdown().await;
+        running
     }
 
     /// Shuts down cleanly: stops the worker and transfers leadership, then stops the servers and closes the log. Where possible, the
@@ -319,7 +328,7 @@ impl Node {
         let shared = self.services.api.shared.clone();
         shared.stopping.cancel();
         let drain_timeout = Duration::from_millis(shared.config.drain_ms);
-        let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(drain_timeout)));
+        let mut worker = self.worker.map(|worker| tokio::spawn(async move { worker.stop(drain_timeout).await }));
         // Stop the worker before transferring leadership, because its goodbye message would be lost during the transfer. The cluster could
         // then still assign runs to the worker, and those runs would wait until its lease expires.
         if let Some(leaving) = &mut worker
@@ -377,24 +386,6 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
     names.sort();
     names.dedup();
     WebCertificate::new(keys.issuer(), names, config.web_certificate_files(), clock::unix_seconds_now())
-}
-
-/// Starts the embedded worker. If the worker cannot read its journal, the node continues without a worker, because the cluster still relies
-/// on the node's vote and its copy of the data.
-fn start_worker(
-    shared: &Arc<SharedNodeState>,
-    data: &DataDir,
-    supervisor: PathBuf,
-) -> Result<Option<EmbeddedWorker>, WorkerError> {
-    match EmbeddedWorker::start(shared, data, supervisor) {
-        Ok(worker) => Ok(Some(worker)),
-        Err(WorkerError::Journal(error @ (JournalError::Damaged { .. } | JournalError::Io { .. }))) => {
-            tracing::error!(%error, "worker not started; the node runs without it");
-            shared.worker_fault.get_or_init(|| error.to_string());
-            Ok(None)
-        }
-        Err(error) => Err(error),
-    }
 }
 
 /// Waits for a tokio task to end, and aborts it if that takes longer than `within`.
