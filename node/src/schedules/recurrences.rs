@@ -4,9 +4,9 @@
 
 use sched_core::ids::TaskId;
 use sched_core::schedule::Recurrence;
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 
-/// Maximum number of cached schedules. A schedule takes a few KiB, so a full cache takes a few tens of MiB.
+/// Maximum number of schedules in each half of the cache. A schedule takes a few KiB, so a full cache takes a few tens of MiB.
 const CACHED_SCHEDULES_MAX: usize = 4096;
 
 /// Delay in milliseconds before a retry, if compiling a schedule or searching for its next occurrence fails. A retry can succeed after a
@@ -16,10 +16,9 @@ pub(crate) const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
 /// Cache of the most recently used schedules. The key has the task's generation, so a changed task gets a new entry.
 #[derive(Debug, Default)]
 pub(crate) struct RecurrenceCache {
-    kept: HashMap<(TaskId, u64), (Recurrence, u64)>,
-    /// History of cache lookups, oldest first. Only a key's most recent lookup decides when the key is evicted.
-    uses: VecDeque<((TaskId, u64), u64)>,
-    clock: u64,
+    recent: HashMap<(TaskId, u64), Recurrence>,
+    /// The content of `recent` when it was last full. A schedule that is not used until it is full again is evicted.
+    older: HashMap<(TaskId, u64), Recurrence>,
 }
 
 impl RecurrenceCache {
@@ -29,35 +28,15 @@ impl RecurrenceCache {
         key: (TaskId, u64),
         compile: impl FnOnce() -> Result<Recurrence, E>,
     ) -> Result<Recurrence, E> {
-        self.clock += 1;
-        let clock = self.clock;
-        self.uses.push_back((key, clock));
-        let found = match self.kept.get_mut(&key) {
-            Some((recurrence, used)) => {
-                *used = clock;
-                recurrence.clone()
-            }
-            None => {
-                let recurrence = compile()?;
-                self.kept.insert(key, (recurrence.clone(), clock));
-                recurrence
-            }
-        };
-        self.trim();
-        Ok(found)
-    }
-
-    /// Evicts the least recently used schedules. Also limits `uses` to twice the capacity of the cache.
-    fn trim(&mut self) {
-        while self.kept.len() > CACHED_SCHEDULES_MAX || self.uses.len() > 2 * CACHED_SCHEDULES_MAX {
-            let Some((key, used)) = self.uses.pop_front() else {
-                return;
-            };
-            let newest = self.kept.get(&key).is_some_and(|(_, last)| *last == used);
-            if newest {
-                self.kept.remove(&key);
-            }
+        if let Some(found) = self.recent.get(&key) {
+            return Ok(found.clone());
         }
+        let found = self.older.remove(&key).map_or_else(compile, Ok)?;
+        if self.recent.len() == CACHED_SCHEDULES_MAX {
+            self.older = std::mem::take(&mut self.recent);
+        }
+        self.recent.insert(key, found.clone());
+        Ok(found)
     }
 }
 
@@ -92,7 +71,7 @@ mod tests {
                 assert!(found.is_ok());
             }
         }
-        assert!(kept.kept.len() <= CACHED_SCHEDULES_MAX && kept.uses.len() <= 2 * CACHED_SCHEDULES_MAX);
+        assert!(kept.recent.len().max(kept.older.len()) <= CACHED_SCHEDULES_MAX);
         assert_eq!(compiled, 3 * CACHED_SCHEDULES_MAX, "task 0 was compiled once");
     }
 }
