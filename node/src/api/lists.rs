@@ -64,6 +64,15 @@ pub(crate) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Resul
     unix_ms.map(|ms| from_wire::instant(field, ms)).transpose()
 }
 
+/// Reads a list of enum values, none of which may be unspecified.
+pub(crate) fn parse_enums<T: TryFrom<i32>>(field: &str, numbers: &[i32], what: &str) -> Result<Vec<T>, Status> {
+    let invalid = |number| status::invalid_field(field, format!("{number} is not {what}"));
+    numbers
+        .iter()
+        .map(|&number| T::try_from(number).ok().filter(|_| number != 0).ok_or_else(|| invalid(number)))
+        .collect()
+}
+
 /// Time limit of a search for records that match a filter.
 pub(crate) struct SearchLimit {
     clock: Arc<Clock>,
@@ -244,13 +253,7 @@ fn scan_runs_held_by_worker(
 
 pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<ListRunsReply, ApiError> {
     let limit = page_size(call.limit)?;
-    let mut states = Vec::new();
-    for number in call.states {
-        match RunState::try_from(number) {
-            Ok(state) if state != RunState::Unspecified => states.push(state),
-            _ => return Err(status::invalid_field("states", format!("{number} is not a run state")).into()),
-        }
-    }
+    let states = parse_enums("states", &call.states, "a run state")?;
     let task = optional_task(call.task)?;
     let request = call.request_id.map(|key| RequestKey::Caller {
         namespace: namespace_or_default(call.namespace.clone().unwrap_or_default()),

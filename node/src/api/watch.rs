@@ -4,13 +4,14 @@
 //! state, and several events for one record may show the same state.
 
 use super::CallerApi;
-use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_to_wire};
+use super::lists::parse_enums;
+use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_and_status, task_to_wire};
 use super::tasks::task_filter;
 use crate::shared::StopOnFault;
 use crate::shared::events::{Change, EventId};
 use crate::shared::shares::Permit;
+use crate::status;
 use crate::status::ApiError;
-use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -32,22 +33,15 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for this node to catch up when a watcher resumes from an event that it received from another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Selects the events that a watcher has asked for.
-struct Filter {
+struct Watcher {
+    api: CallerApi,
     task: Option<TaskId>,
     /// Only changes to tasks that match this filter are sent.
     tasks: task_filter::Filter,
     /// The kinds of events to send. An empty list means all kinds.
     kinds: Vec<WatchKind>,
-}
-
-struct Watcher {
-    api: CallerApi,
-    filter: Filter,
     /// The position after the last event that was sent.
     place: EventId,
-    /// True until the first event is sent.
-    is_first: bool,
     _permit: Permit,
 }
 
@@ -69,27 +63,14 @@ pub(crate) async fn stream_events(
     let access = api.caller.authorize(&view, Call::Watch)?;
     tasks.check_access(&access, Call::Watch)?;
     let task = optional_task(call.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
-    let mut kinds = Vec::new();
-    for number in call.kinds {
-        match WatchKind::try_from(number) {
-            Ok(kind) if kind != WatchKind::Unspecified => kinds.push(kind),
-            _ => {
-                return Err(status::invalid_field("kinds", format!("{number} is not a kind of event")).into());
-            }
-        }
-    }
+    let kinds = parse_enums("kinds", &call.kinds, "a kind of event")?;
     if let Some(place) = place {
         // Wait until this node has caught up to the requested event id. The wait needs a timeout, because the id may come from another
         // cluster. If the wait times out, the watcher gets a reset event.
         let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(place)).await;
     }
-    let watcher = Watcher {
-        place: place.unwrap_or_else(|| api.events.newest_id()),
-        api,
-        filter: Filter { task, tasks, kinds },
-        is_first: true,
-        _permit: permit,
-    };
+    let place = place.unwrap_or_else(|| api.events.newest_id());
+    let watcher = Watcher { api, task, tasks, kinds, place, _permit: permit };
     let batches = stream::unfold(Some(watcher), |watcher| async move {
         let mut watcher = watcher?;
         match watcher.next_events().await {
@@ -97,16 +78,13 @@ pub(crate) async fn stream_events(
             Err(status) => Some((vec![Err(status)], None)),
         }
     });
-    Ok(batches.flat_map(stream::iter))
+    // Begin with an empty event, so that the client has an id to resume from even if nothing happens for a long time.
+    Ok(stream::iter([Ok(build_watch_event(place, None))]).chain(batches.flat_map(stream::iter)))
 }
 
 impl Watcher {
     /// Waits for the next events and returns them. If the heartbeat interval passes first, returns an empty event.
     async fn next_events(&mut self) -> Result<Vec<WatchEvent>, Status> {
-        if std::mem::take(&mut self.is_first) {
-            // Begin with an empty event, so that the client has an id to resume from even if nothing happens for a long time.
-            return Ok(vec![build_watch_event(self.place, None)]);
-        }
         let mut changes = self.api.events.subscribe();
         let mut heartbeat = std::pin::pin!(tokio::time::sleep(HEARTBEAT_INTERVAL));
         loop {
@@ -148,18 +126,12 @@ impl Watcher {
         let view = self.api.replica.view();
         let access = self.api.caller.authorize(&view, Call::Watch)?;
         let seen = changes.iter().filter_map(|(place, change)| {
-            let found = self.filter.event_for_change(&view, &access, *change)?;
+            let found = self.event_for_change(&view, &access, *change)?;
             Some(build_watch_event(*place, Some(found)))
         });
         Ok(seen.collect())
     }
-}
 
-fn build_watch_event(place: EventId, event: Option<Event>) -> WatchEvent {
-    WatchEvent { id: place.to_string(), event }
-}
-
-impl Filter {
     fn matches(&self, change: Change) -> bool {
         let kind = match change {
             Change::Task(_) => WatchKind::Task,
@@ -175,27 +147,21 @@ impl Filter {
             return None;
         }
         let id = change.task();
-        let known = state::task(view, id).or_stop().zip(state::read_task_status(view, id).or_stop());
-        // The namespace and labels of a deleted task are unknown. Its events therefore go only to callers who may see all namespaces and do
-        // not filter by namespace or labels.
-        let is_open = access.rights.namespaces.is_any() && self.tasks.matches_all();
-        let gone = |run: u64| is_open.then_some(Event::Gone(WatchGone { task: id.0, run }));
-        let Some((task, status)) = known else {
-            let run = match change {
-                Change::Run(run) => run.number,
-                Change::Task(_) | Change::Missed { .. } => 0,
-            };
-            return gone(run);
+        let gone =
+            Event::Gone(WatchGone { task: id.0, run: if let Change::Run(run) = change { run.number } else { 0 } });
+        let Ok((task, status)) = task_and_status(view, id) else {
+            // The namespace and labels of a deleted task are unknown. Its events therefore go only to callers who may see all namespaces
+            // and do not filter by namespace or labels.
+            return (access.rights.namespaces.is_any() && self.tasks.matches_all()).then_some(gone);
         };
         if !access.can_access_task(view, &status.namespace, id).or_stop() || !self.tasks.matches(&task) {
             return None;
         }
         match change {
             Change::Task(id) => Some(Event::Task(task_to_wire(view, access, id, &task, &status).or_stop())),
-            Change::Run(run) => match find_run(view, access, run) {
-                Ok(found) => Some(Event::Run(run_to_wire(view, access, &found))),
-                Err(_) => Some(Event::Gone(WatchGone { task: id.0, run: run.number })),
-            },
+            Change::Run(run) => {
+                Some(find_run(view, access, run).map_or(gone, |run| Event::Run(run_to_wire(view, access, &run))))
+            }
             Change::Missed { line, .. } => {
                 let line: Option<LedgerLine> = read_record(view, &Key::Ledger(id, line)).or_stop();
                 Some(Event::Missed(WatchMissed {
@@ -207,4 +173,8 @@ impl Filter {
             }
         }
     }
+}
+
+fn build_watch_event(place: EventId, event: Option<Event>) -> WatchEvent {
+    WatchEvent { id: place.to_string(), event }
 }
