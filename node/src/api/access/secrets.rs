@@ -7,18 +7,17 @@ use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
 use bytes::Bytes;
-use sched_core::access::{Access, AllowList, EncryptedValue, Secret};
+use sched_core::access::{AllowList, EncryptedValue, Secret};
 use sched_core::call::Call;
 use sched_core::command::{AccessChange, Command};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::validate;
-use sched_core::{Rejection, StorageFault, hash};
+use sched_core::{Rejection, hash};
 use sched_proto::convert::access::{explicit_allow_list_from_wire, secret_to_wire};
 use sched_proto::v1::{
-    DeleteSecretReply, DeleteSecretRequest, ListSecretsReply, ListSecretsRequest, SecretInfo, SetSecretReply,
-    SetSecretRequest,
+    DeleteSecretReply, DeleteSecretRequest, ListSecretsReply, ListSecretsRequest, SetSecretReply, SetSecretRequest,
 };
 use sched_raft::ProposeError;
 use sched_trust::ClusterKey;
@@ -74,7 +73,8 @@ pub(in crate::api) async fn store(
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         let (version, value) = {
             let view = api.replica.view();
-            let stored = secret_version(&view, namespace, name).or_stop();
+            let stored =
+                read_record(&view, &Key::Secret(namespace, name)).or_stop().map_or(0, |old: Secret| old.version);
             if context.reply_for_repeated_request(&view, call)?.is_some() {
                 return Ok(stored);
             }
@@ -87,12 +87,6 @@ pub(in crate::api) async fn store(
         }
     }
     Err(status::overloaded("the secret changes too often", 100).into())
-}
-
-/// Returns the version of a secret; 0 if it does not exist.
-fn secret_version(view: &impl View, namespace: &str, name: &str) -> Result<u64, StorageFault> {
-    let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name))?;
-    Ok(secret.map_or(0, |secret| secret.version))
 }
 
 /// A secret to set.
@@ -137,31 +131,21 @@ pub(super) async fn list(api: &CallerApi, call: ListSecretsRequest) -> Result<Li
         access.check_call(Call::ListSecrets, Some(namespace))?;
     }
     let trust = state::read_cluster_key_record(&view).or_stop();
-    let keys = api.keys.clone();
+    let own_keys = api.keys.clone();
     let secrets = offload(move || {
-        let is_locked = |secret: &Secret| key_for_epoch(&keys, &trust, secret.value.epoch).is_none();
-        list_visible_secrets(&view, &access, namespace.as_deref(), is_locked).or_stop()
+        let mut secrets = Vec::new();
+        state::for_each_secret(&view, keys::Secret::matching(namespace.as_deref()), |key, secret| {
+            let (namespace, name) = keys::Secret::parts(key)?;
+            if sched_core::text::is_valid_name(namespace) && access.can_access_namespace(namespace) {
+                let is_locked = key_for_epoch(&own_keys, &trust, secret.value.epoch).is_none();
+                secrets.push(secret_to_wire(namespace, name, &secret, is_locked));
+            }
+            Ok(())
+        })
+        .or_stop();
+        secrets
     });
     Ok(ListSecretsReply { secrets: secrets.await? })
-}
-
-/// Returns the secrets that the caller may see. If `namespace` is given, only the secrets in that namespace are returned.
-fn list_visible_secrets(
-    view: &impl View,
-    access: &Access,
-    namespace: Option<&str>,
-    is_locked: impl Fn(&Secret) -> bool,
-) -> Result<Vec<SecretInfo>, StorageFault> {
-    let range = keys::Secret::matching(namespace);
-    let mut secrets = Vec::new();
-    state::for_each_secret(view, range, |key, secret| {
-        let (namespace, name) = keys::Secret::parts(key)?;
-        if sched_core::text::is_valid_name(namespace) && access.can_access_namespace(namespace) {
-            secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
-        }
-        Ok(())
-    })?;
-    Ok(secrets)
 }
 
 /// Encrypts a value with the newest cluster key.

@@ -53,23 +53,18 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
         epoch: *epoch,
         fingerprint: Fingerprint(*fingerprint).to_string(),
     };
+    let mut secrets_left = 0;
+    state::for_each_secret(view, keys::Secret::all(), |_, secret| {
+        secrets_left += u64::from(secret.value.epoch != trust.epoch());
+        Ok(())
+    })?;
     let waiting = members.iter().filter(|node| !trust.stored_by.contains(node));
     Ok(TrustReply {
         keys: trust.keys.iter().map(key).collect(),
         waiting_for: waiting.map(|node| node.0).collect(),
-        secrets_left: count_secrets_to_reencrypt(view, trust.epoch())?,
+        secrets_left,
         valid_tokens: Vec::new(),
     })
-}
-
-/// Counts the secrets that are not encrypted with the key of this epoch.
-fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, StorageFault> {
-    let mut left = 0;
-    state::for_each_secret(view, keys::Secret::all(), |_, secret| {
-        left += u64::from(secret.value.epoch != epoch);
-        Ok(())
-    })?;
-    Ok(left)
 }
 
 pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyRequest) -> Result<TrustReply, ApiError> {
