@@ -17,7 +17,7 @@ use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
-use sched_core::tables::{Key, Table, View, decode_trailing_task_id, keys, read_record};
+use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::validate;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{
@@ -133,15 +133,14 @@ pub(crate) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<Get
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
-    let (from, to) = keys::CalendarUse::with(&namespace).with(&name).all();
-    let users = view.scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX).or_stop();
+    let users = keys::CalendarUse::with(&namespace).with(&name).ids(&view, LISTED_CALENDAR_USERS_MAX).or_stop();
     let source = visible_source(&view, &access, &namespace, &name, &calendar.spec);
     Ok(GetCalendarReply {
         name,
         calendar: Some(v1::Calendar { source, ..to_wire::calendar(&calendar.spec) }),
         generation: calendar.generation,
         changed_at_unix_ms: calendar.changed_at.as_millis(),
-        used_by: users.iter().filter_map(|(key, _)| decode_trailing_task_id(key)).map(|id| id.0).collect(),
+        used_by: users.iter().map(|id| id.0).collect(),
     })
 }
 

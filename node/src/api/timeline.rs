@@ -160,12 +160,10 @@ impl TimelineRows {
                 read += keys.len();
                 let is_last = keys.len() < INDEX_PAGE_SIZE;
                 for (key, _) in keys {
-                    let damaged = || StorageFault::Inconsistent("key of a run in a list".into());
-                    let parts = match state {
-                        RunState::Pending => keys::Unfinished::decode(&key).map(|(due, run)| (due, run, None)),
-                        _ => keys::Ended::decode(&key).map(|(_, due, run, ended)| (due, run, Some(ended))),
-                    };
-                    let (due, run, ended_at) = parts.ok_or_else(damaged)?;
+                    let (due, run, ended_at) = match state {
+                        RunState::Pending => keys::Unfinished::parts(&key).map(|(due, run)| (due, run, None)),
+                        _ => keys::Ended::parts(&key).map(|(_, due, run, ended)| (due, run, Some(ended))),
+                    }?;
                     past.add_run(run, due, ended_at, state);
                     below = key;
                 }

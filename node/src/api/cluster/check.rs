@@ -15,14 +15,12 @@ use sched_core::alerts::problem::ProblemKind;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
 use sched_core::call::Call;
 use sched_core::tables::{
-    Key, SchedulerMetadata, Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting_queue_key, keys,
-    read_record,
+    Key, SchedulerMetadata, Table, View, WaitingEntry, decode_waiting_queue_key, keys, read_record,
 };
 use sched_core::task::NextRun;
 use sched_core::{StorageFault, Timestamp};
 use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::{CheckReply, CheckRequest, Finding, Severity};
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
@@ -231,22 +229,13 @@ fn check_calendars(
     findings: &mut Findings,
 ) -> Result<(), StorageFault> {
     let (mut from, to) = keys::CalendarUse::all();
-    let mut used = BTreeSet::new();
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
-        // Skip ahead to the next calendar, because one task per calendar is enough to show that it is in use. The key ends with the task
-        // id, so replace that id with a value above all ids.
-        from = [&key[..key.len().saturating_sub(size_of::<u64>())], &[0xff; 9]].concat();
-        if let Some(status) =
-            decode_trailing_task_id(&key).map(|id| state::read_task_status(view, id)).transpose()?.flatten()
-        {
-            let names = status.bounds.calendars.into_iter();
-            used.extend(names.map(|name| (status.namespace.clone(), name)));
-        }
-    }
-    used.retain(|(namespace, _)| access.can_access_namespace(namespace));
-    for (namespace, name) in used {
-        let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name))?;
-        let Some(spec) = calendar.map(|calendar| calendar.spec) else {
+        // Skip ahead to the next calendar, because one task per calendar is enough to show that it is in use.
+        let (namespace, name, _) = keys::CalendarUse::parts(&key)?;
+        (_, from) = keys::CalendarUse::with(namespace).with(name).all();
+        let calendar: Option<Calendar> = read_record(view, &Key::Calendar(namespace, name))?;
+        let Some(spec) = calendar.map(|calendar| calendar.spec).filter(|_| access.can_access_namespace(namespace))
+        else {
             continue;
         };
         // A precision of one day is enough, so ignore the zone.

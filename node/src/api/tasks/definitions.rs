@@ -22,7 +22,7 @@ use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::{first_run, keeps_due_cursor};
 use sched_core::run::RunOutcome;
 use sched_core::schedule::{Occurrences, Schedule};
-use sched_core::tables::{Table, View, decode_trailing_number, keys};
+use sched_core::tables::{Table, View, keys};
 use sched_core::task::{Task, TaskSpec, compile_schedule, validate};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_document::differences;
@@ -232,8 +232,7 @@ impl HistoryScan {
         let page = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
         let mut numbers = Vec::new();
         for (key, _) in &page {
-            let number = decode_trailing_number(key);
-            let number = number.ok_or_else(|| StorageFault::Inconsistent("key of an ended run of a task".into()))?;
+            let (.., number) = keys::EndedOfTask::parts(key)?;
             let run = state::read_run(view, RunId::new(self.task, number))?;
             if run.is_some_and(|run| run.ended_at.is_some_and(|at| at < self.before)) {
                 numbers.push(number);

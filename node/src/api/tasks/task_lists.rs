@@ -145,13 +145,14 @@ impl IndexScan {
         while found.len() < INDEX_PAGE_SIZE {
             let mut from = Vec::new();
             if !after.is_empty() {
-                let namespace = decode_key_namespace(&after);
-                let (first, end) = Key::task_names_range(&namespace, &self.prefix);
+                // The key may come from a forged cursor.
+                let (namespace, _) = keys::Name::decode(&after).unwrap_or_default();
+                let (first, end) = Key::task_names_range(namespace, &self.prefix);
                 let next = first.max([after.as_slice(), &[0]].concat());
                 if next < end {
                     found.extend(view.scan(Table::Names, &next, &end, INDEX_PAGE_SIZE - found.len())?);
                 }
-                (_, from) = Key::task_names_range(&namespace, "");
+                (_, from) = Key::task_names_range(namespace, "");
             }
             if found.len() == INDEX_PAGE_SIZE {
                 break;
@@ -355,7 +356,7 @@ fn read_page(
             if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count) {
                 return Ok(ListTasksReply { tasks: page.into_items(), cursor: encode_cursor(&(number, after)) });
             }
-            let is_other = walk.index == Index::Names && !wanted.matches_name(&decode_key_name(&key));
+            let is_other = walk.index == Index::Names && !wanted.matches_name(keys::Name::parts(&key)?.1);
             let entry = walk.index.decode_entry(&key, &value)?.filter(|_| !is_other);
             after = key;
             names += 1;
@@ -409,26 +410,12 @@ pub(crate) fn find_by_name_prefix(
             if found.len() == limit {
                 return Ok(found);
             }
-            if wanted.matches_name(&decode_key_name(&key)) {
+            if wanted.matches_name(keys::Name::parts(&key)?.1) {
                 found.extend(walk.index.decode_entry(&key, &value)?.map(|entry| entry.task));
             }
         }
     }
     Ok(found)
-}
-
-/// Extracts the namespace (`place` 0) or the task name (`place` 1) from a key of the name index. Both parts end with a zero byte.
-fn name_key_part(key: &[u8], place: usize) -> String {
-    let mut parts = key.split(|byte| *byte == 0);
-    String::from_utf8_lossy(parts.nth(place).unwrap_or_default()).into_owned()
-}
-
-fn decode_key_namespace(key: &[u8]) -> String {
-    name_key_part(key, 0)
-}
-
-fn decode_key_name(key: &[u8]) -> String {
-    name_key_part(key, 1)
 }
 
 /// Returns the occurrences that the task has missed so far because it is paused.
