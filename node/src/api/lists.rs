@@ -33,7 +33,7 @@ use tonic::Status;
 /// Maximum number of records read per page, including records that the filters exclude.
 const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 /// Maximum size of a page in bytes. Large payloads make pages shorter.
-pub(crate) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Time limit for a search. After this time, the search returns what it has found so far.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
 /// Minimum number of non-matching records that a search reads before it may time out. With this minimum, searches in small clusters always

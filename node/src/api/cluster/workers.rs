@@ -1,6 +1,6 @@
 //! The list of workers, from the tables and the leader's session registry.
 
-use crate::api::lists::{bad_cursor, page_size};
+use crate::api::lists::{Page, bad_cursor, page_size};
 use crate::api::{ApiContext, CallerApi};
 use crate::leader::workers::registry::SessionContact;
 use crate::shared::StopOnFault;
@@ -9,7 +9,7 @@ use sched_core::call::Call;
 use sched_core::ids::SessionId;
 use sched_core::run::queue::NODE_QUEUE;
 use sched_core::workers::fleet::absent_workers;
-use sched_core::workers::session::{ANY_QUEUE, DrainedWorker, Session};
+use sched_core::workers::session::{ANY_QUEUE, Session};
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, WorkersRequest};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     let namespaces = access.rights.all_namespaces();
     let is_visible = |session: &Session| session.namespaces.overlap(&namespaces).is_some();
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
-    let mut sessions = Vec::new();
+    let mut sessions: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for absent in absent_workers(&view).or_stop().into_iter().filter(|absent| is_visible(&absent.session)) {
         let worker = Worker {
             state: WorkerState::Gone.into(),
@@ -39,7 +39,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     }
     for (id, session) in state::sessions(&view).or_stop().into_iter().filter(|(_, session)| is_visible(session)) {
         let contact = api.leadership.term().and_then(|term| term.registry.session_contact_state(id));
-        sessions.push((session.worker.clone(), id));
+        sessions.entry(session.worker.clone()).or_default().push(id);
         // If two sessions have the same worker name, the newer session overwrites the older, because it comes later in this loop.
         let worker = session_to_worker(id, session, contact);
         found.insert(worker.name.clone(), worker);
@@ -50,7 +50,8 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         }
         let gone = || Worker { name: drained.worker.clone(), state: WorkerState::Gone.into(), ..Worker::default() };
         let worker = found.entry(drained.worker.clone()).or_insert_with(gone);
-        worker.drain = Some(drain_to_wire(drained));
+        worker.drain =
+            Some(Drain { since_unix_ms: drained.since.as_millis(), principal: drained.by, note: drained.note });
     }
     for (node, fault) in worker_faults(api) {
         let named = || Worker { name: fault.worker.clone(), node: Some(node), ..Worker::default() };
@@ -67,25 +68,19 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         worker.node = Some(node);
         worker.fault = fault.reason;
     }
-    let mut workers: Vec<Worker> = found.into_values().filter(|worker| worker.name > call.cursor).collect();
-    let mut bytes = 0;
-    let fitting = workers.iter().take(limit).take_while(|worker| {
-        bytes += prost::Message::encoded_len(*worker);
-        bytes <= crate::api::lists::PAGE_BYTES_MAX
-    });
-    let limit = fitting.count().max(1);
-    let cursor = match workers.get(limit.saturating_sub(1)) {
-        Some(last) if workers.len() > limit => last.name.clone(),
-        _ => String::new(),
-    };
-    workers.truncate(limit);
-    // Count the runs of all sessions of a worker, because the runs of an older session may still be running on its machine.
-    for (name, id) in sessions {
-        if let Ok(row) = workers.binary_search_by(|worker| worker.name.cmp(&name)) {
-            workers[row].running += u32::try_from(state::runs_held_by(&view, id).or_stop().len()).unwrap_or(0);
+    let (mut page, mut cursor) = (Page::new(limit), String::new());
+    for mut worker in found.into_values().filter(|worker| worker.name > call.cursor) {
+        if page.is_full() {
+            return Ok(WorkersReply { workers: page.into_items(), cursor });
         }
+        // Count the runs of all sessions of a worker, because the runs of an older session may still be running on its machine.
+        for id in sessions.remove(&worker.name).unwrap_or_default() {
+            worker.running += state::runs_held_by(&view, id).or_stop().len() as u32;
+        }
+        cursor.clone_from(&worker.name);
+        page.push(worker);
     }
-    Ok(WorkersReply { workers, cursor })
+    Ok(WorkersReply { workers: page.into_items(), cursor: String::new() })
 }
 
 /// Returns the faults that prevent the nodes' built-in workers from taking runs, keyed by node id.
@@ -119,10 +114,6 @@ fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionCon
         fault: String::new(),
         queues: shown_queues(session.queues),
     }
-}
-
-fn drain_to_wire(drained: DrainedWorker) -> Drain {
-    Drain { since_unix_ms: drained.since.as_millis(), principal: drained.by, note: drained.note }
 }
 
 /// Returns the queues to display for a worker. `NODE_QUEUE` is omitted unless it is the worker's only queue. The result is empty if the
