@@ -9,7 +9,7 @@ use crate::auth::origin::{self, CallSource};
 use crate::status;
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, ExpectedCallDuration};
-use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LEADER_ADDRESS_KEY, LOCAL_READ, UNCONFIRMED_READ};
+use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LEADER_ADDRESS_KEY, LOCAL_READ};
 use sched_proto::v1::FailureKind;
 use sched_raft::{CommandOrigin, Leader, Role};
 use std::convert::Infallible;
@@ -65,7 +65,6 @@ async fn admit_and_route(
     if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(LOCAL_READ) {
         place = AnsweredBy::AnyNode;
     }
-    let unconfirmed = request.headers().contains_key(UNCONFIRMED_READ);
     let source = CallSource::from_request(request.headers(), request.extensions().get());
     let source = source.with_token_connection(api.auth.flows.shared_connection_for_caller(caller));
     let origin = source.origin();
@@ -84,9 +83,7 @@ async fn admit_and_route(
         AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
     match elsewhere {
-        None => origin::with_unconfirmed_reads(unconfirmed, origin::with_origin(origin, service(request)))
-            .await
-            .map_err(|never| match never {}),
+        None => origin::with_origin(origin, service(request)).await.map_err(|never| match never {}),
         // The message is unencoded, because this node was the leader a moment ago. The caller tries again.
         Some(leader) if request.body().is_end_stream() => Err(status::not_leader(Some(&leader.client_address))),
         Some(leader) => Box::pin(forward(api, request, leader, origin)).await,

@@ -27,7 +27,6 @@ mod watch;
 pub(crate) use forwarding::has_one_message;
 pub(crate) use grpc::{AuthMode, GrpcServices, Service};
 
-use crate::auth::origin::reads_skip_quorum_check;
 use crate::auth::{Authenticator, Caller};
 use crate::leader::Leadership;
 use crate::leader::cluster::disk_guard;
@@ -39,6 +38,7 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::RequestKey;
 use sched_core::jobs::ReleaseId;
+use sched_proto::metadata::UNCONFIRMED_READ;
 use sched_proto::rpc::Rpc;
 use sched_proto::v1::{ApplyAppReply, ApplyAppRequest};
 use sched_storage::StateView;
@@ -46,6 +46,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 use tonic::Status;
+use tonic::metadata::MetadataMap;
 
 /// The state that call handlers use. It dereferences to the node state that all layers share.
 pub(crate) struct ApiContext {
@@ -104,6 +105,8 @@ impl Deref for ApiContext {
 pub(crate) struct CallerApi {
     api: Arc<ApiContext>,
     caller: Caller,
+    /// The gRPC metadata of the call.
+    headers: Arc<MetadataMap>,
 }
 
 impl Deref for CallerApi {
@@ -118,7 +121,7 @@ impl CallerApi {
     /// Waits until this node has applied every change that was acknowledged before the call. Returns at once if the caller accepts stale
     /// data.
     async fn read_barrier(&self) -> Result<(), Status> {
-        if reads_skip_quorum_check() {
+        if self.headers.contains_key(UNCONFIRMED_READ) {
             return Ok(());
         }
         self.replica.read_barrier().await.map_err(|e| status::no_quorum(&e))

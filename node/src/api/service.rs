@@ -13,7 +13,6 @@ use crate::shared::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 use futures::stream::BoxStream;
 use sched_core::call::Call;
-use sched_proto::metadata::FORWARDED_FOR;
 use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
@@ -34,9 +33,10 @@ pub(crate) struct Handlers {
 
 impl Handlers {
     /// Splits a request into a `CallerApi` for the authenticated caller, and the request message.
-    pub(crate) fn split<T>(&self, request: Request<T>) -> Result<(CallerApi, T), Status> {
+    pub(crate) fn split<T>(&self, mut request: Request<T>) -> Result<(CallerApi, T), Status> {
+        let headers = Arc::new(std::mem::take(request.metadata_mut()));
         let (caller, message) = split_request(request)?;
-        Ok((CallerApi { api: self.api.clone(), caller }, message))
+        Ok((CallerApi { api: self.api.clone(), caller, headers }, message))
     }
 
     /// Takes a permit for a long-lived call, such as `Wait`. Each token may use only a share of the permits.
@@ -126,6 +126,10 @@ serve! {
         test_channel(TestChannelRequest) = channels::test;
         list_channels(ListChannelsRequest) = channels::list;
         dismiss_problem(DismissProblemRequest) = problems::dismiss;
+        status(StatusRequest) = overview::status;
+        nodes(NodesRequest) = overview::list_nodes;
+        check(CheckRequest) = check::check_cluster;
+        change_members(ChangeMembersRequest) = members::change_and_list;
     }
 
     type LogsStream = BoxStream<'static, Result<LogsChunk, Status>>;
@@ -144,33 +148,6 @@ serve! {
         let _permit = self.admit_long_call()?;
         let (api, call) = self.split(request)?;
         Ok(Response::new(reads::wait_for_task_or_run(&api, call).await?))
-    }
-
-    async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusReply> {
-        let metadata = request.metadata().clone();
-        let (api, _) = self.split(request)?;
-        Ok(Response::new(overview::status(&api, &metadata).await?))
-    }
-
-    async fn nodes(&self, request: Request<NodesRequest>) -> RpcResult<NodesReply> {
-        let metadata = request.metadata().clone(); let (api, _) = self.split(request)?;
-        Ok(Response::new(overview::list_nodes(&api, &metadata).await?))
-    }
-
-    async fn check(&self, request: Request<CheckRequest>) -> RpcResult<CheckReply> {
-        let metadata = request.metadata().clone();
-        let (api, call) = self.split(request)?;
-        Ok(Response::new(check::check_cluster(&api, &metadata, call).await?))
-    }
-
-    async fn change_members(&self, request: Request<ChangeMembersRequest>) -> RpcResult<NodesReply> {
-        let mut metadata = request.metadata().clone();
-        let (api, call) = self.split(request)?;
-        members::change_membership(&api, call).await?;
-        // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was already forwarded once. The leader
-        // has the best information about the nodes, and after the membership change another node may be the leader.
-        metadata.remove(FORWARDED_FOR);
-        Ok(Response::new(overview::list_nodes(&api, &metadata).await?))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {

@@ -18,18 +18,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 tokio::task_local! {
     static CURRENT_ORIGIN: CommandOrigin;
-    /// Whether the current call skips the quorum check, and so may read stale data.
-    static READS_SKIP_QUORUM_CHECK: bool;
-}
-
-/// Whether the current call skips the quorum check, and so may read stale data.
-pub(crate) fn reads_skip_quorum_check() -> bool {
-    READS_SKIP_QUORUM_CHECK.try_with(|unconfirmed| *unconfirmed).unwrap_or_default()
-}
-
-/// Runs `call`. If `unconfirmed` is set, its reads skip the quorum check and may return stale data.
-pub(crate) fn with_unconfirmed_reads<F: Future>(unconfirmed: bool, call: F) -> impl Future<Output = F::Output> {
-    READS_SKIP_QUORUM_CHECK.scope(unconfirmed, call)
 }
 
 /// Returns the origin of the current call.

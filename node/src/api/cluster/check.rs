@@ -24,7 +24,6 @@ use sched_proto::v1::{CheckReply, CheckRequest, Finding, Severity};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
-use tonic::metadata::MetadataMap;
 
 /// Timeout for a check that is forwarded to the leader. It is long because the leader has to scan its tables.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,14 +38,10 @@ const DAY_MS: i64 = 86_400_000;
 /// Free space below which a warning is given.
 const DISK_WARNING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
-pub(crate) async fn check_cluster(
-    api: &CallerApi,
-    metadata: &MetadataMap,
-    call: CheckRequest,
-) -> Result<CheckReply, Status> {
+pub(crate) async fn check_cluster(api: &CallerApi, call: CheckRequest) -> Result<CheckReply, Status> {
     let mut findings = Findings::default();
-    if let Some(mut leader) = remote_leader_client(api, metadata) {
-        let request = forwarded_request(api, metadata, call);
+    if let Some(mut leader) = remote_leader_client(api) {
+        let request = forwarded_request(api, call);
         let outcome = timeout(LEADER_TIMEOUT, leader.check(request)).await;
         if let Ok(Ok(reply)) = outcome {
             let reply = reply.into_inner();
@@ -59,7 +54,7 @@ pub(crate) async fn check_cluster(
         }
         let text = "the leader did not answer a check";
         findings.add(Severity::Error, "quorum", text.to_owned(), "see the leader's log; try again");
-    } else if is_forwarded(metadata) && !api.is_leading() {
+    } else if is_forwarded(&api.headers) && !api.is_leading() {
         return Err(status::not_leader(None));
     }
     let snapshot = take_full_snapshot(api).await;

@@ -3,7 +3,7 @@
 use super::overview::forwarded_request;
 use crate::api::CallerApi;
 use crate::api::service::{Handlers, RpcResult};
-use crate::auth::{end_stream_on_revocation, split_request};
+use crate::auth::end_stream_on_revocation;
 use crate::backup::{self, ChunkStream};
 use crate::leader::cluster::upgrade::highest_common_feature_level;
 use crate::status;
@@ -27,14 +27,13 @@ impl Maintenance for Handlers {
         let permit = self.admit_long_call()?;
         let only = self.backups.clone().try_acquire_owned();
         let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
-        let metadata = request.metadata().clone();
-        let (caller, call) = split_request(request)?;
-        caller.authorize(&self.api.replica.view(), Call::Backup)?;
+        let (api, call) = self.split(request)?;
+        let caller = &api.caller;
+        caller.authorize(&api.replica.view(), Call::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
-        let call = forwarded_request(&self.api, &metadata, call);
-        let chunks =
-            backup::open_backup_stream(&self.api.shared, caller.clone(), call, is_forwarded(&metadata)).await?;
-        let chunks = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, chunks);
+        let call = forwarded_request(&api, call);
+        let chunks = backup::open_backup_stream(&api.shared, caller.clone(), call, is_forwarded(&api.headers)).await?;
+        let chunks = end_stream_on_revocation(api.shared.clone(), caller.principal, Call::Backup, chunks);
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
             // Move both permits into the closure, so that they are held until the last chunk is sent.
             let _ = (&permit, &only);

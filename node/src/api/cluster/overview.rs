@@ -5,7 +5,6 @@
 use super::members::wait_for_member_contact;
 use super::problems;
 use crate::api::{ApiContext, CallerApi};
-use crate::auth::origin::reads_skip_quorum_check;
 use crate::health::{self, Finding, MemberHealth, Snapshot};
 use crate::leader::cluster::health_snapshot;
 use crate::shared::StopOnFault;
@@ -16,15 +15,15 @@ use sched_core::call::Call;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, View};
 use sched_core::workers::session::serves_users;
-use sched_proto::metadata::{CLIENT_ADDRESS_KEY, is_forwarded, set_forwarded_for};
+use sched_proto::metadata::{CLIENT_ADDRESS_KEY, UNCONFIRMED_READ, is_forwarded, set_forwarded_for};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
-    ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, ReplicaState, SchedulerState, StatusReply, StatusRequest,
+    ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState, SchedulerState, StatusReply,
+    StatusRequest,
 };
 use sched_raft::Role;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 /// The gRPC metadata keys that carry the caller's token and address. They are copied into forwarded calls.
@@ -34,20 +33,20 @@ const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns a client for the leader. Returns `None` if no other node is known to be the leader, or if this call was already forwarded.
-pub(crate) fn remote_leader_client(api: &ApiContext, metadata: &MetadataMap) -> Option<SchedulerClient<Channel>> {
-    if is_forwarded(metadata) {
+pub(crate) fn remote_leader_client(api: &CallerApi) -> Option<SchedulerClient<Channel>> {
+    if is_forwarded(&api.headers) {
         return None;
     }
     let leader = api.remote_leader_address()?;
     Some(SchedulerClient::new(api.channels.get(&leader)?))
 }
 
-/// Builds a request to forward to another node. It copies the caller's token and address from `metadata`, which belongs to the incoming
-/// call, and marks the request as forwarded.
-pub(crate) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, message: T) -> Request<T> {
+/// Builds a request to forward to another node. It copies the caller's token and address from the incoming call, and marks the
+/// request as forwarded.
+pub(crate) fn forwarded_request<T>(api: &CallerApi, message: T) -> Request<T> {
     let mut request = Request::new(message);
     for name in CALLER_METADATA_KEYS {
-        if let Some(value) = metadata.get(name) {
+        if let Some(value) = api.headers.get(name) {
             request.metadata_mut().insert(name, value.clone());
         }
     }
@@ -56,18 +55,18 @@ pub(crate) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, mes
     request
 }
 
-pub(crate) async fn status(api: &CallerApi, metadata: &MetadataMap) -> Result<StatusReply, Status> {
+pub(crate) async fn status(api: &CallerApi, call: StatusRequest) -> Result<StatusReply, Status> {
     let (mut is_for_client, mut confirmed) = (true, false);
-    if !reads_skip_quorum_check() {
-        if let Some(mut leader) = remote_leader_client(api, metadata) {
-            let request = forwarded_request(api, metadata, StatusRequest {});
+    if !api.headers.contains_key(UNCONFIRMED_READ) {
+        if let Some(mut leader) = remote_leader_client(api) {
+            let request = forwarded_request(api, call);
             if let Ok(Ok(reply)) = timeout(ANSWER_TIMEOUT, leader.status(request)).await {
                 return Ok(add_local_node_data(api, reply.into_inner()));
             }
         }
         // If another node forwarded the call to this follower, skip the quorum check, because the forwarding node wants this follower's own
         // view.
-        is_for_client = !is_forwarded(metadata) || api.is_leading();
+        is_for_client = !is_forwarded(&api.headers) || api.is_leading();
         confirmed = is_for_client && matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())));
         wait_for_member_contact(api).await;
     }
@@ -169,8 +168,8 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
     }
 }
 
-pub(crate) async fn list_nodes(api: &CallerApi, metadata: &MetadataMap) -> Result<NodesReply, Status> {
-    let StatusReply { nodes, confirmed, .. } = status(api, metadata).await?;
+pub(crate) async fn list_nodes(api: &CallerApi, _: NodesRequest) -> Result<NodesReply, Status> {
+    let StatusReply { nodes, confirmed, .. } = status(api, StatusRequest {}).await?;
     Ok(NodesReply { nodes, confirmed })
 }
 
