@@ -570,6 +570,12 @@ pub enum Command {
     },
 }
 
+impl From<AccessChange> for Command {
+    fn from(change: AccessChange) -> Self {
+        Self::Access(Box::new(change))
+    }
+}
+
 impl Command {
     /// Returns the client call that the command carries out.
     pub fn call(&self) -> Call {

@@ -8,7 +8,7 @@ use crate::auth::{Authenticator, Caller, internal_request};
 use crate::shared::SharedNodeState;
 use sched_core::NodeId;
 use sched_core::access::{Principal, Refusal};
-use sched_core::command::{AccessChange, Command, CommandWithOrigin};
+use sched_core::command::{AccessChange, CommandWithOrigin};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::text::truncate_for_message;
 use sched_proto::convert::access::{refusal_from_wire, refusal_to_wire};
@@ -144,7 +144,7 @@ pub(crate) async fn record_node_report(shared: &SharedNodeState, report: &Report
         content: truncate_for_message(&backup.content),
     });
     let changes = key.into_iter().chain(used).chain(refused).chain(backup);
-    let items = changes.map(|change| CommandWithOrigin::from_leader(Command::Access(Box::new(change))));
+    let items = changes.map(|change| CommandWithOrigin::from_leader(change.into()));
     for reply in shared.replica.propose_internal(items.collect()).await {
         reply?;
     }

@@ -7,7 +7,7 @@ use crate::auth::authenticate;
 use crate::keys::Keys;
 use crate::shared::SharedNodeState;
 use sched_core::NodeId;
-use sched_core::command::{AccessChange, Command, CommandWithOrigin};
+use sched_core::command::{AccessChange, CommandWithOrigin};
 use sched_core::ids::RequestKey;
 use sched_proto::convert;
 use sched_raft::{CommandOrigin, KeyHolder, ProposeError};
@@ -54,7 +54,7 @@ impl KeyHolder for EnrollmentService {
             principal: access.principal,
             address,
             trace: None,
-            command: Command::Access(Box::new(change)),
+            command: change.into(),
         };
         match shared.propose(CommandOrigin::default(), vec![item]).await.pop() {
             Some(Ok(_)) => Ok(()),

@@ -8,9 +8,10 @@ pub(crate) mod secrets;
 mod tokens;
 mod trust;
 
+use super::CallerApi;
 use super::service::{Handlers, RpcResult, serve};
 use crate::auth::reporter;
-use crate::status;
+use crate::status::ApiError;
 use sched_core::Rejection;
 use sched_core::access::Principal;
 use sched_proto::v1::access_server::Access;
@@ -36,6 +37,7 @@ serve! {
         list_secrets(ListSecretsRequest) = secrets::list;
         rotate_key(RotateKeyRequest) = trust::rotate_cluster_key;
         get_trust(GetTrustRequest) = trust::get_key_status;
+        report(ReportRequest) = record_report;
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditReply> {
@@ -43,16 +45,13 @@ serve! {
         let (api, call) = self.split(request)?;
         Ok(Response::new(audit::read(&api, call).await?))
     }
+}
 
-    async fn report(&self, request: Request<ReportRequest>) -> RpcResult<ReportReply> {
-        let (api, call) = self.split(request)?;
-        // Only nodes may call `Report`. Without this check, any user with a token could forge lines of the audit log.
-        if !matches!(api.caller.principal, Principal::Key { .. }) {
-            let problem = "only nodes report, which have the cluster key".to_owned();
-            return Err(status::from_reject(&Rejection::Denied { problem }));
-        }
-        let recorded = reporter::record_node_report(&self.api, &call).await;
-        recorded.map_err(|error| status::from_propose_error(&error))?;
-        Ok(Response::new(ReportReply {}))
+async fn record_report(api: &CallerApi, call: ReportRequest) -> Result<ReportReply, ApiError> {
+    // Only nodes may call `Report`. Without this check, any user with a token could forge lines of the audit log.
+    if !matches!(api.caller.principal, Principal::Key { .. }) {
+        return Err(Rejection::Denied { problem: "only nodes report, which have the cluster key".to_owned() }.into());
     }
+    reporter::record_node_report(api, &call).await?;
+    Ok(ReportReply {})
 }

@@ -5,7 +5,7 @@ use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use sched_core::access::Namespace;
 use sched_core::call::Call;
-use sched_core::command::{AccessChange, Command};
+use sched_core::command::AccessChange;
 use sched_core::limits::NAMESPACES_MAX;
 use sched_core::tables::{Key, keys, read_record};
 use sched_proto::convert::access::{namespace_to_wire, rules_from_wire, rules_to_wire};
@@ -21,7 +21,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetNamespaceRequest) -> Resul
         rules: Box::new(rules.clone()),
         generation: call.generation,
     };
-    context.propose(api, Command::Access(Box::new(set))).await?;
+    context.propose(api, set.into()).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
     // Reply with generation 0 if another call has deleted the namespace in the meantime.
@@ -37,8 +37,7 @@ pub(super) async fn delete(
     mut call: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
-    let delete = AccessChange::DeleteNamespace { namespace: call.name };
-    context.propose(api, Command::Access(Box::new(delete))).await?;
+    context.propose(api, AccessChange::DeleteNamespace { namespace: call.name }.into()).await?;
     Ok(DeleteNamespaceReply {})
 }
 

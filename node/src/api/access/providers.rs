@@ -11,7 +11,7 @@ use crate::{state, status};
 use prost::Message;
 use sched_core::access::Person;
 use sched_core::call::Call;
-use sched_core::command::{AccessChange, Command};
+use sched_core::command::AccessChange;
 use sched_core::task::validate;
 use sched_core::{Rejection, hash};
 use sched_proto::convert::access::{provider_from_wire, provider_to_wire, secret_hash_from_wire};
@@ -45,7 +45,7 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Re
         let secret =
             (!secret.is_empty()).then(|| seal(api, &api.replica.view(), place, secret.as_bytes())).transpose()?;
         let change = AccessChange::SetProvider { name: name.clone(), provider, secret };
-        context.propose(api, Command::Access(Box::new(change))).await?;
+        context.propose(api, change.into()).await?;
     }
     let stored = read_all(api).into_iter().find(|provider| provider.name == name);
     Ok(stored.ok_or_else(|| status::not_found(format!("provider {name:?}")))?)
@@ -64,8 +64,7 @@ pub(super) async fn delete(
 ) -> Result<v1::DeleteProviderReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     validate::validate_name("name", &call.name)?;
-    let change = AccessChange::DeleteProvider { name: call.name };
-    context.propose(api, Command::Access(Box::new(change))).await?;
+    context.propose(api, AccessChange::DeleteProvider { name: call.name }.into()).await?;
     Ok(v1::DeleteProviderReply {})
 }
 

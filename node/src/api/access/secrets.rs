@@ -9,7 +9,7 @@ use crate::{state, status};
 use bytes::Bytes;
 use sched_core::access::{AllowList, EncryptedValue, Secret};
 use sched_core::call::Call;
-use sched_core::command::{AccessChange, Command};
+use sched_core::command::AccessChange;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_core::tables::{Key, View, keys, read_record};
@@ -81,7 +81,7 @@ pub(in crate::api) async fn store(
             let version = stored + 1;
             (version, seal(api, &view, SecretId { namespace, name, version }, &new.value)?)
         };
-        match context.propose(api, Command::Access(Box::new(change(version, value)))).await {
+        match context.propose(api, change(version, value).into()).await {
             Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
             result => return Ok(result.map(|_| version)?),
         }
@@ -120,7 +120,7 @@ impl NewSecret {
 pub(super) async fn delete(api: &CallerApi, mut call: DeleteSecretRequest) -> Result<DeleteSecretReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let delete = AccessChange::DeleteSecret { namespace: namespace_or_default(call.namespace), name: call.name };
-    context.propose(api, Command::Access(Box::new(delete))).await?;
+    context.propose(api, delete.into()).await?;
     Ok(DeleteSecretReply {})
 }
 

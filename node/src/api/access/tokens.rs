@@ -10,7 +10,7 @@ use crate::{state, status};
 use sched_core::Rejection;
 use sched_core::access::{AccessToken, Principal};
 use sched_core::call::Call;
-use sched_core::command::{AccessChange, Command, Reply};
+use sched_core::command::{AccessChange, Reply};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
 use sched_proto::v1::{
@@ -24,7 +24,7 @@ pub(super) async fn propose_new_token(
     context: &RequestContext,
     access: AccessChange,
 ) -> Result<u64, ApiError> {
-    match context.propose(api, Command::Access(Box::new(access))).await? {
+    match context.propose(api, access.into()).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(key_reused_error()),
     }
@@ -39,8 +39,7 @@ pub(super) async fn create(api: &CallerApi, mut call: CreateTokenRequest) -> Res
 
 pub(super) async fn revoke(api: &CallerApi, mut call: RevokeTokenRequest) -> Result<RevokeTokenReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
-    let revoke = AccessChange::RevokeToken { id: call.id };
-    context.propose(api, Command::Access(Box::new(revoke))).await?;
+    context.propose(api, AccessChange::RevokeToken { id: call.id }.into()).await?;
     Ok(RevokeTokenReply {})
 }
 
@@ -63,8 +62,7 @@ pub(super) async fn logout(api: &CallerApi, mut call: LogoutRequest) -> Result<L
             "only a token that the cluster has issued can be ended",
         ))?);
     };
-    let revoke = AccessChange::RevokeToken { id };
-    context.propose(api, Command::Access(Box::new(revoke))).await?;
+    context.propose(api, AccessChange::RevokeToken { id }.into()).await?;
     Ok(LogoutReply {})
 }
 

@@ -9,7 +9,7 @@ use sched_core::Rejection;
 use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::call::Call;
-use sched_core::command::{AccessChange, Command};
+use sched_core::command::AccessChange;
 use sched_core::config::Config;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::tables::View;
@@ -53,8 +53,7 @@ pub(crate) async fn delete(
     check_name(&call.name).map_err(|problem| Rejection::invalid("name", problem))?;
     let resolving =
         api.caller.access.check_call(Call::DeleteChannel, None).ok().and_then(|()| prepare_resolving(api, &call.name));
-    let delete = AccessChange::DeleteChannel { name: call.name };
-    context.propose(api, Command::Access(Box::new(delete))).await?;
+    context.propose(api, AccessChange::DeleteChannel { name: call.name }.into()).await?;
     if let Some(resolving) = resolving {
         tokio::spawn(resolving);
     }
