@@ -17,7 +17,7 @@ use crate::auth::{Caller, reporter};
 use crate::shared::{SharedNodeState, offload};
 use crate::status;
 use bytes::Bytes;
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use sched_core::Timestamp;
 use sched_core::tables::codec::{self, Kind};
 use sched_proto::v1::maintenance_client::MaintenanceClient;
@@ -26,7 +26,6 @@ use sched_raft::Member;
 use sched_storage::{Manifest, RateLimiter, SnapshotReader};
 use sched_trust::EncryptedValue;
 use serde::{Deserialize, Serialize};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -46,7 +45,7 @@ const LAG_ENTRIES_MAX: u64 = 1000;
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The header of a backup file.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct BackupHeader {
     /// Version of the release that wrote the backup.
     pub(crate) release: String,
@@ -60,8 +59,8 @@ pub(crate) struct BackupHeader {
     pub(crate) keys: StoredKeys,
 }
 
-/// The cluster keys in a backup, encoded as a JSON list of (epoch, PEM string) pairs.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The cluster keys in a backup, encoded as a JSON list of (epoch, PEM string) pairs. Without `Debug`, they reach no log.
+#[derive(Serialize, Deserialize)]
 pub(crate) enum StoredKeys {
     /// The backup contains no keys.
     None,
@@ -71,18 +70,8 @@ pub(crate) enum StoredKeys {
     Locked(EncryptedValue),
 }
 
-impl std::fmt::Debug for StoredKeys {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            StoredKeys::None => "None",
-            StoredKeys::Plain(_) => "Plain(…)",
-            StoredKeys::Locked(_) => "Locked(…)",
-        })
-    }
-}
-
 /// A stream of backup chunks. The last chunk marks the end of the backup.
-pub(crate) type ChunkStream = Pin<Box<dyn Stream<Item = Result<BackupChunk, Status>> + Send>>;
+pub(crate) type ChunkStream = stream::BoxStream<'static, Result<BackupChunk, Status>>;
 
 fn backup_error(problem: impl std::fmt::Display) -> Status {
     let text = format!("the backup was not made: {problem}");
@@ -202,9 +191,7 @@ async fn export_keys(shared: &SharedNodeState, call: &BackupRequest) -> Result<S
     }
     let (keys, passphrase) = (shared.keys.clone(), call.passphrase.clone());
     let stored = offload(move || {
-        let texts: Vec<(u32, String)> =
-            keys.all_cluster_keys().iter().map(|(epoch, key)| (*epoch, key.to_pem().to_string())).collect();
-        let texts = serde_json::to_vec(&texts).map_err(|e| e.to_string())?;
+        let texts = serde_json::to_vec(&keys.to_pem()).map_err(|e| e.to_string())?;
         if passphrase.is_empty() {
             return Ok(StoredKeys::Plain(texts));
         }

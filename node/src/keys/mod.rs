@@ -47,9 +47,9 @@ pub struct Keys {
     own: NodeKey,
     ring: RwLock<KeyRing>,
     /// TLS identity for connections on the peer port.
-    identity: Identity,
+    pub(crate) identity: Identity,
     /// TLS configuration for the client port.
-    tls: ServerTls,
+    pub(crate) tls: ServerTls,
 }
 
 /// The cluster keys that this node holds. There is always at least one key.
@@ -162,20 +162,15 @@ impl Keys {
         token
     }
 
-    /// Returns this node's TLS identity for connections on the peer port.
-    pub(crate) fn identity(&self) -> Identity {
-        self.identity.clone()
-    }
-
-    /// Returns the certificates for the client port.
-    pub(crate) fn tls(&self) -> ServerTls {
-        self.tls.clone()
-    }
-
     /// Returns all cluster keys by epoch.
     pub(crate) fn all_cluster_keys(&self) -> Vec<(u32, Arc<ClusterKey>)> {
         let ring = self.ring.read();
         ring.keys.iter().map(|(epoch, key)| (*epoch, key.clone())).collect()
+    }
+
+    /// Returns all cluster keys as PEM, by epoch.
+    pub(crate) fn to_pem(&self) -> Vec<(u32, String)> {
+        self.ring.read().keys.iter().map(|(epoch, key)| (*epoch, key.to_pem().to_string())).collect()
     }
 
     /// Adds a cluster key and stores it. Blocks while it writes.

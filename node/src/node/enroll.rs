@@ -65,7 +65,6 @@ impl KeyHolder for EnrollmentService {
     }
 
     fn keys(&self) -> Vec<(u32, String)> {
-        let keys = self.keys.all_cluster_keys().into_iter();
-        keys.map(|(epoch, key)| (epoch, key.to_pem().to_string())).collect()
+        self.keys.to_pem()
     }
 }

@@ -181,7 +181,7 @@ impl Node {
         let peers = {
             // Enter the consensus runtime, because a socket is driven by the runtime in which it is registered.
             let _within = consensus.handle.enter();
-            Tcp::new(listeners.peers, keys.identity())
+            Tcp::new(listeners.peers, keys.identity.clone())
         };
         let peers =
             peers.map_err(|source| StartError::Bind { setting: "peer_listen", address: config.peer_listen, source })?;
@@ -206,7 +206,7 @@ impl Node {
         }
         entrance.start_admitting_nodes(shared);
         let plain = server::plaintext_responder(shared);
-        let tls = shared.keys.tls().with_web_certificate(web.clone());
+        let tls = shared.keys.tls.clone().with_web_certificate(web.clone());
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
         let folder = &shared.config.data_dir;

@@ -207,7 +207,7 @@ fn backup_header_encoding_is_stable() {
     let bytes: Vec<u8> = (0..golden.len()).step_by(2).map(digit).collect();
     let read: BackupHeader = codec::decode(Kind::Backup, &bytes).unwrap();
     let StoredKeys::Locked(locked) = &read.keys else {
-        panic!("{read:?}");
+        panic!("the keys are not encrypted");
     };
     assert_eq!(locked.decrypt(PASSPHRASE).unwrap().as_slice(), b"canary");
     assert_eq!(hex(&read), golden);
@@ -237,7 +237,7 @@ fn fuzz_backup() {
         }
         fs::write(&path, &bytes).unwrap();
         match futures::FutureExt::now_or_never(Backup::open(&path)).unwrap() {
-            Ok(backup) => format!("read, keys {:?}", backup.head.keys),
+            Ok(backup) => format!("read, keys {:?}", std::mem::discriminant(&backup.head.keys)),
             Err(error) => error.to_string(),
         }
     });
