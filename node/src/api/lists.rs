@@ -40,12 +40,17 @@ const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
 /// return complete pages.
 const SEARCHED_RECORDS_MIN: usize = 256;
 
-pub(crate) fn page_size(limit: u32) -> Result<usize, Status> {
-    match limit {
-        0 => Ok(PAGE_ITEMS_DEFAULT as usize),
-        n if n <= PAGE_ITEMS_MAX => Ok(n as usize),
-        n => Err(status::invalid_field("limit", format!("{n}; expected at most {PAGE_ITEMS_MAX}"))),
+pub(crate) fn check_at_most<N: Ord + std::fmt::Display>(field: &str, value: N, most: N) -> Result<N, Status> {
+    if value <= most {
+        Ok(value)
+    } else {
+        Err(status::invalid_field(field, format!("{value}; expected at most {most}")))
     }
+}
+
+pub(crate) fn page_size(limit: u32) -> Result<usize, Status> {
+    let limit = if limit == 0 { PAGE_ITEMS_DEFAULT } else { check_at_most("limit", limit, PAGE_ITEMS_MAX)? };
+    Ok(limit as usize)
 }
 
 pub(crate) fn bad_cursor() -> Status {

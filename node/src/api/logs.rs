@@ -1,6 +1,7 @@
 //! Streams the output of runs. The leader fetches the output from the worker that stores it, only as fast as the client reads.
 
 use super::CallerApi;
+use super::lists::check_at_most;
 use super::reads::find_run;
 use crate::leader::OutputError;
 use crate::shared::StopOnFault;
@@ -18,7 +19,6 @@ use sched_proto::limits::LOGS_CHUNK_BYTES_MAX;
 use sched_proto::v1::{FailureKind, LogsChunk, LogsRequest};
 use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus};
 use std::collections::VecDeque;
-use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -49,9 +49,7 @@ pub(crate) async fn stream_attempt_output(
     permit: Permit,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
     let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
-    if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {
-        return Err(status::invalid_field("tail", format!("{tail}; expected at most {TAIL_BYTES_MAX}")));
-    }
+    check_at_most("tail", call.tail.unwrap_or(0), TAIL_BYTES_MAX)?;
     let (view, access) = api.read(Call::Logs).await?;
     let run = find_run(&view, &access, id)?;
     drop(view);
@@ -205,8 +203,7 @@ impl Reader {
     async fn wait_for_attempt(&self) -> Result<u32, Status> {
         let watch = self.api.watchers.watch_run(&self.load_run()?);
         loop {
-            let mut changed = pin!(watch.changed());
-            changed.as_mut().enable();
+            let changed = watch.changed();
             let run = self.load_run()?;
             if self.attempt > 0 {
                 return Ok(self.attempt);

@@ -5,6 +5,7 @@
 //! namespaces are reported as not found.
 
 use super::jobs::figures::JobReader;
+use super::lists::check_at_most;
 use super::tasks::warnings;
 use super::{ApiContext, CallerApi, redact};
 use crate::auth::{Caller, wait_for_revocation};
@@ -264,46 +265,35 @@ enum WaitTarget {
 }
 
 pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> Result<WaitReply, ApiError> {
-    if call.timeout_ms > WAIT_MS_MAX {
-        return Err(status::invalid_field(
-            "timeout_ms",
-            format!("{}; expected at most {WAIT_MS_MAX}", call.timeout_ms),
-        )
-        .into());
-    }
+    check_at_most("timeout_ms", call.timeout_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
     api.replica.note_watcher();
-    api.read_barrier().await?;
-    let subject = match call.subject {
+    let (view, access) = api.read(Call::Wait).await?;
+    let (subject, watch) = match call.subject {
         Some(wait_request::Subject::Task(task)) => {
-            let task = from_wire::task_ref(Some(task))?;
-            let view = api.replica.view();
-            WaitTarget::Task(resolve_task(&view, &api.caller.authorize(&view, Call::Wait)?, &task)?)
+            let id = resolve_task(&view, &access, &from_wire::task_ref(Some(task))?)?;
+            (WaitTarget::Task(id), api.watchers.watch(id, None))
         }
-        Some(wait_request::Subject::Run(run)) => WaitTarget::Run(from_wire::run_id(Some(run))?),
+        Some(wait_request::Subject::Run(run)) => {
+            let run = find_run(&view, &access, from_wire::run_id(Some(run))?)?;
+            (WaitTarget::Run(run.id), api.watchers.watch_run(&run))
+        }
         None => return Err(status::invalid_field("subject", "is absent; expected a task or a run").into()),
     };
-    let watch = match subject {
-        WaitTarget::Task(task) => api.watchers.watch(task, None),
-        WaitTarget::Run(id) => {
-            let view = api.replica.view();
-            api.watchers.watch_run(&find_run(&view, &api.caller.authorize(&view, Call::Wait)?, id)?)
-        }
-    };
+    drop(view);
     // The leader may already have the run's result, but be waiting to propose it to the log. So flush the delayed proposals now.
     api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
     let mut refused = pin!(wait_for_revocation(api, api.caller.principal, Call::Wait));
     loop {
         // Subscribe to changes before reading the state, so that no change is missed.
-        let mut changed = pin!(watch.changed());
-        changed.as_mut().enable();
+        let changed = watch.changed();
         let reply = build_wait_reply(&api.replica.view(), &api.caller, subject)?;
         if reply.ended {
             return Ok(reply);
         }
         tokio::select! {
-            () = &mut changed => {}
+            () = changed => {}
             () = &mut timer => return Ok(reply),
             refusal = &mut refused => return Err(refusal.into()),
             () = api.stopping.cancelled() => return Err(status::node_stopping().into()),

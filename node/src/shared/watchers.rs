@@ -90,8 +90,7 @@ pub(crate) struct TaskWatcher {
 }
 
 impl TaskWatcher {
-    /// Returns a future that completes at the next change. To miss no change, first call `enable` on the future, then check the state, and
-    /// then await the future.
+    /// Returns a future that completes at the next change. To miss no change, create it before the state is checked.
     pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.notify.notified()
     }

@@ -1,7 +1,7 @@
 //! Reads the audit log.
 
 use crate::api::CallerApi;
-use crate::api::lists::{page_size, parse_optional_instant};
+use crate::api::lists::{check_at_most, page_size, parse_optional_instant};
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
@@ -33,10 +33,7 @@ struct Query {
 }
 
 pub(super) async fn read(api: &CallerApi, call: AuditRequest) -> Result<AuditReply, ApiError> {
-    if call.wait_ms > WAIT_MS_MAX {
-        let problem = format!("{}; expected at most {WAIT_MS_MAX}", call.wait_ms);
-        return Err(Rejection::invalid("wait_ms", problem).into());
-    }
+    check_at_most("wait_ms", call.wait_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
     let query = parse_query(&call)?;
     api.read_barrier().await?;
