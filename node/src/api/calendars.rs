@@ -20,10 +20,7 @@ use sched_core::schedule::ClosedTimes;
 use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::validate;
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::v1::{
-    self, DeleteCalendarReply, DeleteCalendarRequest, GetCalendarReply, GetCalendarRequest, ListCalendarsReply,
-    ListCalendarsRequest, SetCalendarReply, SetCalendarRequest,
-};
+use sched_proto::v1;
 use sched_worker::executors::on_behalf_of;
 use std::sync::LazyLock;
 
@@ -34,7 +31,7 @@ const CONCURRENT_FETCHES_MAX: usize = 4;
 
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
 
-pub(crate) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result<SetCalendarReply, ApiError> {
+pub(crate) async fn set(api: &CallerApi, mut call: v1::SetCalendarRequest) -> Result<v1::SetCalendarReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
@@ -65,12 +62,12 @@ fn build_set_reply(
     name: &str,
     reply: &Reply,
     warnings: Vec<String>,
-) -> Result<SetCalendarReply, ApiError> {
+) -> Result<v1::SetCalendarReply, ApiError> {
     let reply = to_wire::set_calendar_reply(reply).ok_or_else(key_reused_error)?;
     let key = Key::Calendar(namespace, name);
     let stored: Option<Calendar> = read_record(&api.replica.view(), &key).or_stop();
     let stored = stored.map(|calendar| to_wire::calendar_summary(name, &calendar));
-    Ok(SetCalendarReply {
+    Ok(v1::SetCalendarReply {
         name: name.to_owned(),
         days: stored.as_ref().map_or(0, |calendar| calendar.days),
         intervals: stored.as_ref().map_or(0, |calendar| calendar.intervals),
@@ -118,15 +115,18 @@ fn visible_source(
     Some(redact::redact_source(access, namespace, to_wire::calendar_source(source, status.as_ref())))
 }
 
-pub(crate) async fn delete(api: &CallerApi, mut call: DeleteCalendarRequest) -> Result<DeleteCalendarReply, ApiError> {
+pub(crate) async fn delete(
+    api: &CallerApi,
+    mut call: v1::DeleteCalendarRequest,
+) -> Result<v1::DeleteCalendarReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let command = Command::DeleteCalendar { namespace, name, generation: call.generation };
     context.propose(api, command).await?;
-    Ok(DeleteCalendarReply {})
+    Ok(v1::DeleteCalendarReply {})
 }
 
-pub(crate) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<GetCalendarReply, ApiError> {
+pub(crate) async fn get(api: &CallerApi, call: v1::GetCalendarRequest) -> Result<v1::GetCalendarReply, ApiError> {
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (view, access) = api.read(Call::GetCalendar).await?;
     access.check_call(Call::GetCalendar, Some(&namespace))?;
@@ -135,7 +135,7 @@ pub(crate) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<Get
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
     let users = keys::CalendarUse::with(&namespace).with(&name).ids(&view, LISTED_CALENDAR_USERS_MAX).or_stop();
     let source = visible_source(&view, &access, &namespace, &name, &calendar.spec);
-    Ok(GetCalendarReply {
+    Ok(v1::GetCalendarReply {
         name,
         calendar: Some(v1::Calendar { source, ..to_wire::calendar(&calendar.spec) }),
         generation: calendar.generation,
@@ -144,7 +144,7 @@ pub(crate) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<Get
     })
 }
 
-pub(crate) async fn list(api: &CallerApi, call: ListCalendarsRequest) -> Result<ListCalendarsReply, ApiError> {
+pub(crate) async fn list(api: &CallerApi, call: v1::ListCalendarsRequest) -> Result<v1::ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
     let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
     let (view, access) = api.read(Call::ListCalendars).await?;
@@ -158,5 +158,5 @@ pub(crate) async fn list(api: &CallerApi, call: ListCalendarsRequest) -> Result<
             ..to_wire::calendar_summary(name, &calendar)
         });
     }
-    Ok(ListCalendarsReply { calendars })
+    Ok(v1::ListCalendarsReply { calendars })
 }

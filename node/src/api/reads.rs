@@ -30,10 +30,7 @@ use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::WAIT_MS_MAX;
-use sched_proto::v1::{
-    self, ExplainReply, ExplainRequest, GetRunReply, GetRunRequest, GetTaskReply, GetTaskRequest, TaskReply, WaitReply,
-    WaitRequest, explain_request, wait_request,
-};
+use sched_proto::v1;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -123,7 +120,7 @@ pub(crate) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progr
     term?.registry.progress(run.id, token, session)
 }
 
-pub(crate) async fn get_task(api: &CallerApi, call: GetTaskRequest) -> Result<GetTaskReply, ApiError> {
+pub(crate) async fn get_task(api: &CallerApi, call: v1::GetTaskRequest) -> Result<v1::GetTaskReply, ApiError> {
     let task = from_wire::task_ref(call.task)?;
     let (view, access) = api.read(Call::GetTask).await?;
     let id = resolve_task(&view, &access, &task)?;
@@ -142,7 +139,7 @@ pub(crate) async fn get_task(api: &CallerApi, call: GetTaskRequest) -> Result<Ge
         reader.add_history(&view, id, job).or_stop();
     }
     let task = v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
-    Ok(GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
+    Ok(v1::GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
 }
 
 pub(crate) async fn list_outcomes(
@@ -161,13 +158,13 @@ pub(crate) async fn list_outcomes(
     })
 }
 
-pub(crate) async fn get_run(api: &CallerApi, call: GetRunRequest) -> Result<GetRunReply, ApiError> {
+pub(crate) async fn get_run(api: &CallerApi, call: v1::GetRunRequest) -> Result<v1::GetRunReply, ApiError> {
     let id = from_wire::run_id(call.run)?;
     let (view, access) = api.read(Call::GetRun).await?;
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
     let args = run.read_arguments(&view).or_stop().filter(|_| access.rights.can_read_sensitive_values(&run.namespace));
-    Ok(GetRunReply {
+    Ok(v1::GetRunReply {
         run: Some(v1::Run { progress, ..run_to_wire(&view, &access, &run) }),
         args: args.unwrap_or_default().into(),
         result: redact::redact_result(&access, &run.namespace, run.read_result(&view).or_stop()).into(),
@@ -175,10 +172,13 @@ pub(crate) async fn get_run(api: &CallerApi, call: GetRunRequest) -> Result<GetR
     })
 }
 
-pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -> Result<ExplainReply, ApiError> {
+pub(crate) async fn explain_task_or_run(
+    api: &CallerApi,
+    call: v1::ExplainRequest,
+) -> Result<v1::ExplainReply, ApiError> {
     let (view, access) = api.read(Call::Explain).await?;
     let (mut lines, runs) = match call.subject {
-        Some(explain_request::Subject::Task(task)) => {
+        Some(v1::explain_request::Subject::Task(task)) => {
             let task = from_wire::task_ref(Some(task))?;
             let id = resolve_task(&view, &access, &task)
                 .or_else(|error| find_dequeued(&view, &access, &task).ok_or(error))?;
@@ -197,7 +197,7 @@ pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
             let shown = status.live.iter().take(EXPLAINED_RUNS_MAX);
             (lines, shown.map(|number| RunId::new(id, *number)).collect())
         }
-        Some(explain_request::Subject::Run(run)) => {
+        Some(v1::explain_request::Subject::Run(run)) => {
             let id = from_wire::run_id(Some(run))?;
             find_run(&view, &access, id)?;
             let lines = explain::explain_run(&view, id).or_stop();
@@ -210,7 +210,7 @@ pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
         let message = progress(term.as_deref(), &state::read_run(&view, id).or_stop()?)?.message;
         (!message.is_empty()).then(|| format!("The worker of run {id} reports: {message}"))
     }));
-    Ok(ExplainReply { lines })
+    Ok(v1::ExplainReply { lines })
 }
 
 /// Reads a task and computes its next occurrence, taking the task's pause and calendars into account. This function blocks while it
@@ -247,15 +247,15 @@ pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
 }
 
 /// Adds details to the reply for a call that changed a task: the task's time zone, and how a pause or a calendar affects its next run.
-pub(crate) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
+pub(crate) async fn complete_task_reply(api: &CallerApi, reply: v1::TaskReply) -> v1::TaskReply {
     let (api, id) = (api.clone(), TaskId(reply.id));
     // If the task has been deleted meanwhile, return the reply as it is, because the change itself succeeded.
     let Ok(Ok(task)) = offload(move || read_task_with_next_occurrence(&api, &api.replica.view(), id)).await else {
         return reply;
     };
-    let TaskReply { state, warnings, dependents, .. } = reply;
+    let v1::TaskReply { state, warnings, dependents, .. } = reply;
     let next_run = if task.pause.is_some() { task.next_run } else { reply.next_run };
-    TaskReply { state, next_run, warnings, dependents, ..TaskReply::from(&task) }
+    v1::TaskReply { state, next_run, warnings, dependents, ..v1::TaskReply::from(&task) }
 }
 
 #[derive(Clone, Copy)]
@@ -264,17 +264,17 @@ enum WaitTarget {
     Run(RunId),
 }
 
-pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> Result<WaitReply, ApiError> {
+pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: v1::WaitRequest) -> Result<v1::WaitReply, ApiError> {
     check_at_most("timeout_ms", call.timeout_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
     api.replica.note_watcher();
     let (view, access) = api.read(Call::Wait).await?;
     let (subject, watch) = match call.subject {
-        Some(wait_request::Subject::Task(task)) => {
+        Some(v1::wait_request::Subject::Task(task)) => {
             let id = resolve_task(&view, &access, &from_wire::task_ref(Some(task))?)?;
             (WaitTarget::Task(id), api.watchers.watch(id, None))
         }
-        Some(wait_request::Subject::Run(run)) => {
+        Some(v1::wait_request::Subject::Run(run)) => {
             let run = find_run(&view, &access, from_wire::run_id(Some(run))?)?;
             (WaitTarget::Run(run.id), api.watchers.watch_run(&run))
         }
@@ -301,19 +301,19 @@ pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> 
     }
 }
 
-fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> Result<WaitReply, Status> {
+fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> Result<v1::WaitReply, Status> {
     let access = caller.authorize(view, Call::Wait)?;
     match subject {
         WaitTarget::Run(id) => {
             let run = find_run(view, &access, id)?;
             let ended = run.state.is_terminal();
-            Ok(WaitReply { ended, task: None, run: Some(run_to_wire(view, &access, &run)) })
+            Ok(v1::WaitReply { ended, task: None, run: Some(run_to_wire(view, &access, &run)) })
         }
         WaitTarget::Task(id) => {
             let (task, status) = task_and_status(view, id)?;
             let newest = RunId::new(id, status.newest_run);
             let run = state::read_run(view, newest).or_stop();
-            Ok(WaitReply {
+            Ok(v1::WaitReply {
                 ended: status.state.is_ended(),
                 task: Some(task_to_wire(view, &access, id, &task, &status).or_stop()),
                 run: run.map(|run| run_to_wire(view, &access, &run)),

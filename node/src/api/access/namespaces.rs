@@ -9,11 +9,9 @@ use sched_core::command::AccessChange;
 use sched_core::limits::NAMESPACES_MAX;
 use sched_core::tables::{Key, keys, read_record};
 use sched_proto::convert::access::{namespace_to_wire, rules_from_wire, rules_to_wire};
-use sched_proto::v1::{
-    self, DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceRequest,
-};
+use sched_proto::v1;
 
-pub(super) async fn set(api: &CallerApi, mut call: SetNamespaceRequest) -> Result<v1::Namespace, ApiError> {
+pub(super) async fn set(api: &CallerApi, mut call: v1::SetNamespaceRequest) -> Result<v1::Namespace, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let rules = rules_from_wire(call.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
@@ -34,18 +32,18 @@ pub(super) async fn set(api: &CallerApi, mut call: SetNamespaceRequest) -> Resul
 
 pub(super) async fn delete(
     api: &CallerApi,
-    mut call: DeleteNamespaceRequest,
-) -> Result<DeleteNamespaceReply, ApiError> {
+    mut call: v1::DeleteNamespaceRequest,
+) -> Result<v1::DeleteNamespaceReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     context.propose(api, AccessChange::DeleteNamespace { namespace: call.name }.into()).await?;
-    Ok(DeleteNamespaceReply {})
+    Ok(v1::DeleteNamespaceReply {})
 }
 
-pub(super) async fn list(api: &CallerApi, _: ListNamespacesRequest) -> Result<ListNamespacesReply, ApiError> {
+pub(super) async fn list(api: &CallerApi, _: v1::ListNamespacesRequest) -> Result<v1::ListNamespacesReply, ApiError> {
     let (view, _) = api.read(Call::ListNamespaces).await?;
     let mut namespaces = Vec::new();
     for (key, namespace) in keys::Namespace::prefix().records::<Namespace>(&view, NAMESPACES_MAX as usize).or_stop() {
         namespaces.push(namespace_to_wire(keys::Namespace::decode(&key).unwrap_or_default(), &namespace));
     }
-    Ok(ListNamespacesReply { namespaces })
+    Ok(v1::ListNamespacesReply { namespaces })
 }

@@ -16,9 +16,7 @@ use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::validate;
 use sched_core::{Rejection, hash};
 use sched_proto::convert::access::{explicit_allow_list_from_wire, secret_to_wire};
-use sched_proto::v1::{
-    DeleteSecretReply, DeleteSecretRequest, ListSecretsReply, ListSecretsRequest, SetSecretReply, SetSecretRequest,
-};
+use sched_proto::v1;
 use sched_raft::ProposeError;
 use sched_trust::ClusterKey;
 
@@ -31,7 +29,7 @@ pub(in crate::api) fn namespace_or_default(name: String) -> String {
     if name.is_empty() { DEFAULT_NAMESPACE.to_owned() } else { name }
 }
 
-pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<SetSecretReply, ApiError> {
+pub(super) async fn set(api: &CallerApi, mut call: v1::SetSecretRequest) -> Result<v1::SetSecretReply, ApiError> {
     // Remove the secret's value before the request is hashed. The hash is stored, so an attacker could otherwise use it to check guesses of
     // the value.
     let value = std::mem::take(&mut call.value);
@@ -56,7 +54,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<S
         hosts: hosts.clone().unwrap_or_else(old_hosts),
     };
     let version = store(api, context, Call::SetSecret, &new, change).await?;
-    Ok(SetSecretReply { version })
+    Ok(v1::SetSecretReply { version })
 }
 
 /// Encrypts the next version of a secret, and proposes a command that stores it. Returns the new version number.
@@ -117,14 +115,17 @@ impl NewSecret {
     }
 }
 
-pub(super) async fn delete(api: &CallerApi, mut call: DeleteSecretRequest) -> Result<DeleteSecretReply, ApiError> {
+pub(super) async fn delete(
+    api: &CallerApi,
+    mut call: v1::DeleteSecretRequest,
+) -> Result<v1::DeleteSecretReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let delete = AccessChange::DeleteSecret { namespace: namespace_or_default(call.namespace), name: call.name };
     context.propose(api, delete.into()).await?;
-    Ok(DeleteSecretReply {})
+    Ok(v1::DeleteSecretReply {})
 }
 
-pub(super) async fn list(api: &CallerApi, call: ListSecretsRequest) -> Result<ListSecretsReply, ApiError> {
+pub(super) async fn list(api: &CallerApi, call: v1::ListSecretsRequest) -> Result<v1::ListSecretsReply, ApiError> {
     let (view, access) = api.read(Call::ListSecrets).await?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
@@ -145,7 +146,7 @@ pub(super) async fn list(api: &CallerApi, call: ListSecretsRequest) -> Result<Li
         .or_stop();
         secrets
     });
-    Ok(ListSecretsReply { secrets: secrets.await? })
+    Ok(v1::ListSecretsReply { secrets: secrets.await? })
 }
 
 /// Encrypts a value with the newest cluster key.

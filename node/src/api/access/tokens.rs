@@ -13,10 +13,7 @@ use sched_core::call::Call;
 use sched_core::command::{AccessChange, Reply};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
-use sched_proto::v1::{
-    CreateTokenReply, CreateTokenRequest, ListTokensReply, ListTokensRequest, LoginReply, LoginRequest, LogoutReply,
-    LogoutRequest, RevokeTokenReply, RevokeTokenRequest,
-};
+use sched_proto::v1;
 
 /// Proposes a change and returns the id of the token that it created.
 pub(super) async fn propose_new_token(
@@ -30,30 +27,36 @@ pub(super) async fn propose_new_token(
     }
 }
 
-pub(super) async fn create(api: &CallerApi, mut call: CreateTokenRequest) -> Result<CreateTokenReply, ApiError> {
+pub(super) async fn create(
+    api: &CallerApi,
+    mut call: v1::CreateTokenRequest,
+) -> Result<v1::CreateTokenReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let token = new_token_from_wire(call)?;
     let id = propose_new_token(api, &context, AccessChange::CreateToken(token)).await?;
-    Ok(CreateTokenReply { id })
+    Ok(v1::CreateTokenReply { id })
 }
 
-pub(super) async fn revoke(api: &CallerApi, mut call: RevokeTokenRequest) -> Result<RevokeTokenReply, ApiError> {
+pub(super) async fn revoke(
+    api: &CallerApi,
+    mut call: v1::RevokeTokenRequest,
+) -> Result<v1::RevokeTokenReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     context.propose(api, AccessChange::RevokeToken { id: call.id }.into()).await?;
-    Ok(RevokeTokenReply {})
+    Ok(v1::RevokeTokenReply {})
 }
 
-pub(super) async fn login(api: &CallerApi, mut call: LoginRequest) -> Result<LoginReply, ApiError> {
+pub(super) async fn login(api: &CallerApi, mut call: v1::LoginRequest) -> Result<v1::LoginReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let hash = secret_hash_from_wire(&call.secret_sha256)?;
     let id = propose_new_token(api, &context, AccessChange::Login { hash, lifetime_ms: call.lifetime_ms }).await?;
     let token = state::access_token(&api.replica.view(), id).or_stop();
     let token = token.ok_or_else(|| status::not_found(format!("token {id}")))?;
-    Ok(LoginReply { token: Some(token_to_wire(id, &token)) })
+    Ok(v1::LoginReply { token: Some(token_to_wire(id, &token)) })
 }
 
 /// Revokes the caller's own token. Fails if the caller authenticated with the cluster key, because such a caller has no token to revoke.
-pub(super) async fn logout(api: &CallerApi, mut call: LogoutRequest) -> Result<LogoutReply, ApiError> {
+pub(super) async fn logout(api: &CallerApi, mut call: v1::LogoutRequest) -> Result<v1::LogoutReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Principal::Token(id) = api.caller.principal else {
         return Ok(Err(Rejection::wrong_state(
@@ -63,10 +66,10 @@ pub(super) async fn logout(api: &CallerApi, mut call: LogoutRequest) -> Result<L
         ))?);
     };
     context.propose(api, AccessChange::RevokeToken { id }.into()).await?;
-    Ok(LogoutReply {})
+    Ok(v1::LogoutReply {})
 }
 
-pub(super) async fn list(api: &CallerApi, call: ListTokensRequest) -> Result<ListTokensReply, ApiError> {
+pub(super) async fn list(api: &CallerApi, call: v1::ListTokensRequest) -> Result<v1::ListTokensReply, ApiError> {
     let limit = page_size(call.limit)?;
     let (view, _) = api.read(Call::ListTokens).await?;
     let (from, to) = keys::AccessToken::starting_at(call.after.saturating_add(1));
@@ -79,5 +82,5 @@ pub(super) async fn list(api: &CallerApi, call: ListTokensRequest) -> Result<Lis
         let id = keys::AccessToken::parts(key);
         tokens.push(token_to_wire(id.or_stop(), &token));
     }
-    Ok(ListTokensReply { tokens, more })
+    Ok(v1::ListTokensReply { tokens, more })
 }

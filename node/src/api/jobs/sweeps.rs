@@ -12,23 +12,25 @@ use sched_core::tables::keys;
 use sched_core::task::{TaskState, validate};
 use sched_core::{Command, Rejection, Reply};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::v1::{CallChange, ChangeCallsRequest, SettleQueueReply, SettleQueueRequest, Sweep};
+use sched_proto::v1;
 
 /// Maximum number of jobs that are read for one queue. One application can publish a hundredth of that.
 const JOBS_MAX: usize = 100_000;
 
-pub(crate) async fn change_calls(api: &CallerApi, mut call: ChangeCallsRequest) -> Result<Sweep, ApiError> {
+pub(crate) async fn change_calls(api: &CallerApi, mut call: v1::ChangeCallsRequest) -> Result<v1::Sweep, ApiError> {
     let (context, change) = (api.take_request_key(&mut call)?, call.change());
     let mut filter = from_wire::call_filter(call.filter, vec![CallStage::Failed])?;
     match change {
-        CallChange::Retry | CallChange::Dismiss => {}
+        v1::CallChange::Retry | v1::CallChange::Dismiss => {}
         // Only failed calls have a cause, so the sweep need not read the backlog.
-        CallChange::Cancel if filter.cause.is_some() => {}
-        CallChange::Cancel if filter.error.is_some() => filter.stages.extend(CallStage::UNFINISHED),
-        CallChange::Cancel => filter.stages = CallStage::UNFINISHED.into(),
-        CallChange::Unspecified => return Err(Rejection::invalid("change", "expected retry, cancel or dismiss").into()),
+        v1::CallChange::Cancel if filter.cause.is_some() => {}
+        v1::CallChange::Cancel if filter.error.is_some() => filter.stages.extend(CallStage::UNFINISHED),
+        v1::CallChange::Cancel => filter.stages = CallStage::UNFINISHED.into(),
+        v1::CallChange::Unspecified => {
+            return Err(Rejection::invalid("change", "expected retry, cancel or dismiss").into());
+        }
     }
-    let action = if change == CallChange::Retry { SweepAction::Retry } else { SweepAction::Cancel };
+    let action = if change == v1::CallChange::Retry { SweepAction::Retry } else { SweepAction::Cancel };
     match context.propose(api, Command::ChangeCalls { task: from_wire::task_ref(call.task)?, action, filter }).await? {
         Reply::Sweep(sweep) => Ok(to_wire::sweep(&sweep)),
         _ => Err(key_reused_error()),
@@ -37,7 +39,10 @@ pub(crate) async fn change_calls(api: &CallerApi, mut call: ChangeCallsRequest) 
 
 /// Retries or dismisses the failed tasks in a queue, and the failed calls of its jobs. Each job gets a request key of its own, so a
 /// repeated request continues where the first one has stopped.
-pub(crate) async fn settle_queue(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
+pub(crate) async fn settle_queue(
+    api: &CallerApi,
+    mut call: v1::SettleQueueRequest,
+) -> Result<v1::SettleQueueReply, ApiError> {
     let key = call.request.clone();
     let context = api.take_request_key(&mut call)?;
     let (namespace, queue, retry) = (namespace_or_default(call.namespace), call.queue, call.retry);
@@ -56,14 +61,14 @@ pub(crate) async fn settle_queue(api: &CallerApi, mut call: SettleQueueRequest) 
         jobs
     };
     for id in api.compute(find_failing_jobs).await? {
-        let request = ChangeCallsRequest {
+        let request = v1::ChangeCallsRequest {
             request: key.clone().map(|key| key.for_step(&id.to_string())),
             task: Some(to_wire::task_ref(&TaskRef::Id(id))),
-            change: if retry { CallChange::Retry } else { CallChange::Dismiss }.into(),
+            change: if retry { v1::CallChange::Retry } else { v1::CallChange::Dismiss }.into(),
             filter: None,
         };
         let sweep = change_calls(api, request).await?;
         count += sweep.total.saturating_sub(sweep.skipped);
     }
-    Ok(SettleQueueReply { jobs: count })
+    Ok(v1::SettleQueueReply { jobs: count })
 }

@@ -21,23 +21,17 @@ use sched_core::task::{NextRun, Policy, PolicySpec, Task, TaskStatus, compile_sc
 use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
-use sched_proto::v1::{
-    BackfillReply, BackfillRequest, CancelAllReply, CancelAllRequest, CancelRequest, ClearSpoolReply,
-    ClearSpoolRequest, DequeueRequest, DrainWorkerReply, DrainWorkerRequest, ForgetWorkerReply, ForgetWorkerRequest,
-    MoveRequest, PauseRequest, ResetClockReply, ResetClockRequest, ResolveRequest, ResumeRequest, RetryRequest,
-    RunReply, ShutdownReply, ShutdownRequest, StartReply, StartRequest, TaskReply, TriggerRequest, UndrainWorkerReply,
-    UndrainWorkerRequest, move_request,
-};
+use sched_proto::v1;
 use sched_raft::ProposeError;
 
 /// Maximum number of tries for a change that conflicts with concurrent changes to the same task.
 pub(crate) const TRIES_ON_CONFLICT_MAX: usize = 5;
 
-pub(crate) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
+pub(crate) fn task_reply(reply: &Reply) -> Result<v1::TaskReply, ApiError> {
     to_wire::task_reply(reply).ok_or_else(key_reused_error)
 }
 
-pub(crate) fn run_reply(reply: &Reply) -> Result<RunReply, ApiError> {
+pub(crate) fn run_reply(reply: &Reply) -> Result<v1::RunReply, ApiError> {
     to_wire::run_reply(reply).ok_or_else(key_reused_error)
 }
 
@@ -46,20 +40,20 @@ pub(crate) fn key_reused_error() -> ApiError {
     Rejection::invalid("request", "this request key was used for another call; use a new one").into()
 }
 
-pub(crate) async fn dequeue(api: &CallerApi, mut call: DequeueRequest) -> Result<TaskReply, ApiError> {
+pub(crate) async fn dequeue(api: &CallerApi, mut call: v1::DequeueRequest) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     stopped_task_reply(api, &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
 }
 
 /// Builds the reply for a task that was paused or dequeued. Neither changes which workers have a copy of it.
-fn stopped_task_reply(api: &CallerApi, reply: &Reply) -> Result<TaskReply, ApiError> {
+fn stopped_task_reply(api: &CallerApi, reply: &Reply) -> Result<v1::TaskReply, ApiError> {
     let mut reply = task_reply(reply)?;
     reply.warnings.extend(warnings::check_local_copies(&api.leadership, &api.replica.view(), reply.id));
     Ok(reply)
 }
 
-pub(crate) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
+pub(crate) async fn trigger(api: &CallerApi, mut call: v1::TriggerRequest) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(call.task)?;
@@ -92,7 +86,7 @@ async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String
     Ok(api.compute(check).await??)
 }
 
-pub(crate) async fn retry(api: &CallerApi, mut call: RetryRequest) -> Result<RunReply, ApiError> {
+pub(crate) async fn retry(api: &CallerApi, mut call: v1::RetryRequest) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let run = from_wire::run_id(call.run)?;
@@ -100,7 +94,7 @@ pub(crate) async fn retry(api: &CallerApi, mut call: RetryRequest) -> Result<Run
     run_reply(&context.propose(api, Command::Retry { run, from: call.from }).await?)
 }
 
-pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
+pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: v1::ResolveRequest) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
     let resolution = from_wire::lost_run_outcome(call.resolution)?;
@@ -110,7 +104,10 @@ pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) 
 
 /// Moves the time in the replicated state backwards, so that it matches the leader's clock. This works only if the clocks of a majority of
 /// nodes agree with the leader's clock.
-pub(crate) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) -> Result<ResetClockReply, ApiError> {
+pub(crate) async fn reset_clock(
+    api: &CallerApi,
+    mut call: v1::ResetClockRequest,
+) -> Result<v1::ResetClockReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Some(to) = api.leadership.term().and_then(|term| term.rewind_target()) else {
         return Err(Rejection::wrong_state(
@@ -122,16 +119,19 @@ pub(crate) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) ->
     };
     tracing::warn!(%to, "state's time set back by an operator");
     context.propose(api, Command::ResetClock { to }).await?;
-    Ok(ResetClockReply { now_unix_ms: to.as_millis() })
+    Ok(v1::ResetClockReply { now_unix_ms: to.as_millis() })
 }
 
-pub(crate) async fn cancel(api: &CallerApi, mut call: CancelRequest) -> Result<RunReply, ApiError> {
+pub(crate) async fn cancel(api: &CallerApi, mut call: v1::CancelRequest) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
     run_reply(&context.propose(api, Command::Cancel { run }).await?)
 }
 
-pub(crate) async fn cancel_all(api: &CallerApi, mut call: CancelAllRequest) -> Result<CancelAllReply, ApiError> {
+pub(crate) async fn cancel_all(
+    api: &CallerApi,
+    mut call: v1::CancelAllRequest,
+) -> Result<v1::CancelAllReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let only_backfills = call.backfills;
@@ -139,10 +139,10 @@ pub(crate) async fn cancel_all(api: &CallerApi, mut call: CancelAllRequest) -> R
         return Err(key_reused_error());
     };
     let runs = runs.into_iter().map(to_wire::run_id).collect();
-    Ok(CancelAllReply { runs })
+    Ok(v1::CancelAllReply { runs })
 }
 
-pub(crate) async fn pause(api: &CallerApi, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
+pub(crate) async fn pause(api: &CallerApi, mut call: v1::PauseRequest) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
@@ -152,54 +152,63 @@ pub(crate) async fn pause(api: &CallerApi, mut call: PauseRequest) -> Result<Tas
     Ok(complete_task_reply(api, stopped_task_reply(api, &reply)?).await)
 }
 
-pub(crate) async fn shut_down_scheduler(api: &CallerApi, mut call: ShutdownRequest) -> Result<ShutdownReply, ApiError> {
+pub(crate) async fn shut_down_scheduler(
+    api: &CallerApi,
+    mut call: v1::ShutdownRequest,
+) -> Result<v1::ShutdownReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     validate::validate_text("message", &call.message)?;
     context.propose(api, Command::Shutdown { message: call.message }).await?;
-    Ok(ShutdownReply {})
+    Ok(v1::ShutdownReply {})
 }
 
-pub(crate) async fn start_scheduler(api: &CallerApi, mut call: StartRequest) -> Result<StartReply, ApiError> {
+pub(crate) async fn start_scheduler(api: &CallerApi, mut call: v1::StartRequest) -> Result<v1::StartReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     context.propose(api, Command::Start).await?;
-    Ok(StartReply {})
+    Ok(v1::StartReply {})
 }
 
-pub(crate) async fn drain_worker(api: &CallerApi, mut call: DrainWorkerRequest) -> Result<DrainWorkerReply, ApiError> {
+pub(crate) async fn drain_worker(
+    api: &CallerApi,
+    mut call: v1::DrainWorkerRequest,
+) -> Result<v1::DrainWorkerReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
     validate::validate_text("note", &call.note)?;
     let (worker, note) = (call.worker, call.note);
     context.propose(api, Command::DrainWorker { worker, note }).await?;
-    Ok(DrainWorkerReply {})
+    Ok(v1::DrainWorkerReply {})
 }
 
 pub(crate) async fn undrain_worker(
     api: &CallerApi,
-    mut call: UndrainWorkerRequest,
-) -> Result<UndrainWorkerReply, ApiError> {
+    mut call: v1::UndrainWorkerRequest,
+) -> Result<v1::UndrainWorkerReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
     context.propose(api, Command::UndrainWorker { worker: call.worker }).await?;
-    Ok(UndrainWorkerReply {})
+    Ok(v1::UndrainWorkerReply {})
 }
 
 pub(crate) async fn forget_worker(
     api: &CallerApi,
-    mut call: ForgetWorkerRequest,
-) -> Result<ForgetWorkerReply, ApiError> {
+    mut call: v1::ForgetWorkerRequest,
+) -> Result<v1::ForgetWorkerReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
     context.propose(api, Command::ForgetWorker { worker: call.worker }).await?;
-    Ok(ForgetWorkerReply {})
+    Ok(v1::ForgetWorkerReply {})
 }
 
 /// Clears the spool in steps of bounded size. Only the first step uses the caller's request key. A repeated call gets the stored reply for
 /// that step, then continues where the original call stopped.
-pub(crate) async fn clear_spool(api: &CallerApi, mut call: ClearSpoolRequest) -> Result<ClearSpoolReply, ApiError> {
+pub(crate) async fn clear_spool(
+    api: &CallerApi,
+    mut call: v1::ClearSpoolRequest,
+) -> Result<v1::ClearSpoolReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let upto = api.metadata().spool_tail;
-    Ok(ClearSpoolReply { removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await? })
+    Ok(v1::ClearSpoolReply { removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await? })
 }
 
 /// Proposes `command` repeatedly until its reply says that no work is left, and returns the total number of records handled. Each proposal
@@ -284,7 +293,7 @@ pub(crate) async fn propose_with_retry(
     Err(status::overloaded("the task changes too often", 100).into())
 }
 
-pub(crate) async fn reschedule_task(api: &CallerApi, mut call: MoveRequest) -> Result<TaskReply, ApiError> {
+pub(crate) async fn reschedule_task(api: &CallerApi, mut call: v1::MoveRequest) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let start =
@@ -292,8 +301,10 @@ pub(crate) async fn reschedule_task(api: &CallerApi, mut call: MoveRequest) -> R
     let (late_ok, pinned) = (call.late_ok, call.generation);
     let reply = propose_with_retry(api, &context, task, Call::Move, pinned.is_some(), move |api, seen, now| {
         let at = match start {
-            move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
-            move_request::Start::InMs(ms) => Schedule::In { delay_ms: ms }.resolve_delay(now).instant().unwrap_or(now),
+            v1::move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
+            v1::move_request::Start::InMs(ms) => {
+                Schedule::In { delay_ms: ms }.resolve_delay(now).instant().unwrap_or(now)
+            }
         };
         build_move_command(&api.zones, seen, pinned, at, late_ok, now)
     })
@@ -338,7 +349,7 @@ fn build_move_command(
     Ok(Command::Move { task: TaskRef::Id(id), generation, schedule, next, due: seen.due_occurrences(zones, next, now) })
 }
 
-pub(crate) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
+pub(crate) async fn resume(api: &CallerApi, mut call: v1::ResumeRequest) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let reply = propose_with_retry(api, &context, task, Call::Resume, false, |api, seen, now| {
@@ -361,7 +372,7 @@ pub(crate) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<T
     Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
-pub(crate) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Result<BackfillReply, ApiError> {
+pub(crate) async fn backfill(api: &CallerApi, mut call: v1::BackfillRequest) -> Result<v1::BackfillReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(call.task)?;

@@ -27,12 +27,9 @@ use sched_core::task::{Task, TaskSpec, compile_schedule, validate};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_document::differences;
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::v1::{
-    self, ConfigReply, DeleteHistoryReply, DeleteHistoryRequest, GetConfigRequest, RunState, SetConfigRequest,
-    TaskReply, UpdateRequest,
-};
+use sched_proto::v1;
 
-pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
+pub(crate) async fn update(api: &CallerApi, mut call: v1::UpdateRequest) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task.clone())?;
     if call.generation == 0 {
@@ -47,14 +44,14 @@ pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<T
     let reply = task_reply(&reply)?;
     let mut warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
     warnings.extend(warnings::check_local_copies(&api.leadership, &before, reply.id));
-    Ok(reads::complete_task_reply(api, TaskReply { warnings, ..reply }).await)
+    Ok(reads::complete_task_reply(api, v1::TaskReply { warnings, ..reply }).await)
 }
 
 /// Returns the command that updates a task's definition.
 pub(crate) fn build_update_command(
     api: &CallerApi,
     seen: TaskSnapshot,
-    call: &UpdateRequest,
+    call: &v1::UpdateRequest,
     context: &RequestContext,
     now: Timestamp,
 ) -> Result<Command, Rejection> {
@@ -146,8 +143,8 @@ pub(crate) async fn list_revisions(
 /// the first step returns its stored reply, and the later steps delete the remaining history.
 pub(crate) async fn delete_history(
     api: &CallerApi,
-    mut call: DeleteHistoryRequest,
-) -> Result<DeleteHistoryReply, ApiError> {
+    mut call: v1::DeleteHistoryRequest,
+) -> Result<v1::DeleteHistoryReply, ApiError> {
     let mut context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
@@ -158,7 +155,7 @@ pub(crate) async fn delete_history(
     let mut lines_before = (outcomes.len() == 2).then_some(before);
     let id = reads::resolve_task(&api.replica.view(), &api.caller.access, &task)?;
     let mut scan = HistoryScan { task: id, outcomes, before, from: None, calls_end: Some((before, 0)) };
-    let mut reply = DeleteHistoryReply::default();
+    let mut reply = v1::DeleteHistoryReply::default();
     loop {
         let view = api.replica.view();
         let (runs, kept) = offload(move || scan.next_batch(&view).map(|runs| (runs, scan))).await?.or_stop();
@@ -184,10 +181,10 @@ pub(crate) async fn delete_history(
 }
 
 fn outcomes_for_state(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
-    match RunState::try_from(state) {
-        Ok(RunState::Unspecified) => Ok(vec![RunOutcome::Finished, RunOutcome::Failed]),
-        Ok(RunState::Finished) => Ok(vec![RunOutcome::Finished]),
-        Ok(RunState::Failed) => Ok(vec![RunOutcome::Failed]),
+    match v1::RunState::try_from(state) {
+        Ok(v1::RunState::Unspecified) => Ok(vec![RunOutcome::Finished, RunOutcome::Failed]),
+        Ok(v1::RunState::Finished) => Ok(vec![RunOutcome::Finished]),
+        Ok(v1::RunState::Failed) => Ok(vec![RunOutcome::Failed]),
         _ => Err(Rejection::invalid(
             "state",
             format!("{state} is not an end state; expected FINISHED, or FAILED, which includes TERMINATED"),
@@ -248,12 +245,12 @@ impl HistoryScan {
     }
 }
 
-pub(crate) async fn get_config(api: &CallerApi, _: GetConfigRequest) -> Result<ConfigReply, ApiError> {
+pub(crate) async fn get_config(api: &CallerApi, _: v1::GetConfigRequest) -> Result<v1::ConfigReply, ApiError> {
     let (view, _) = api.read(Call::GetConfig).await?;
     Ok(to_wire::config(&Config::read(&view).or_stop()))
 }
 
-pub(crate) async fn set_config(api: &CallerApi, mut call: SetConfigRequest) -> Result<ConfigReply, ApiError> {
+pub(crate) async fn set_config(api: &CallerApi, mut call: v1::SetConfigRequest) -> Result<v1::ConfigReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
     let command = Command::Configure { set: Box::new(set), unset };
