@@ -16,7 +16,7 @@ use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
 use sched_core::run::RunOutcome;
-use sched_core::schedule::{Calendars, NextOccurrence, Occurrences, Recurrence};
+use sched_core::schedule::{Calendars, NextOccurrence, Occurrences};
 use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key, keys, scan_waiting_queue};
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp, run};
@@ -285,64 +285,51 @@ fn build_reply(
     Ok(TimelineReply { tasks, more: past.more, cursor: last.map(|key| encode_cursor(&(0, key))).unwrap_or_default() })
 }
 
-/// Returns up to `most` occurrences of a task in `range`, and whether more exist. Occurrences that a calendar excludes are left out. The
+/// Returns up to `most` occurrences of a task in a range, and whether more exist. Occurrences that a calendar excludes are left out. The
 /// list is empty if the schedule cannot be compiled, for example because its time zone is missing.
 pub(crate) fn upcoming_occurrences(
     zones: &SystemZones,
     calendars: &Calendars,
     task: &Task,
     status: &TaskStatus,
-    range: (Timestamp, Timestamp),
+    (from, to): (Timestamp, Timestamp),
     most: usize,
 ) -> (Vec<Timestamp>, bool) {
     if status.state.is_ended() {
         return (Vec::new(), false);
     }
     let search = || {
-        let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        Some(search_occurrences(&recurrence, calendars, status, range, most))
+        let recurrence = &compile_schedule(&task.spec, zones).ok()?;
+        let mut due = Occurrences::new(recurrence, calendars);
+        let NextRun::At(first) = next_after_pause(status, &mut due) else { return None };
+        let is_open = calendars.closed_interval_at(first).is_none();
+        if status.kind != ScheduleKind::Periodic {
+            let is_within = is_open && first >= from && first < to;
+            return is_within.then(|| (vec![first], false));
+        }
+        let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
+        // Occurrences before the range use up the count too. Counting them has its own step budget, to leave enough for the search below.
+        let left = left.map(|left| left - Occurrences::new(recurrence, calendars).count_in(first, from, left).0);
+        let left = left.map_or(usize::MAX, |left| usize::try_from(left).unwrap_or(usize::MAX));
+        let mut next = if is_open && first >= from {
+            NextOccurrence::At(first)
+        } else {
+            due.next_allowed_by_calendars(first.max(from).plus_millis(-1))
+        };
+        let mut found = Vec::new();
+        while let NextOccurrence::At(at) = next {
+            if at >= to || found.len() == left {
+                break;
+            }
+            if found.len() == most {
+                return Some((found, true));
+            }
+            found.push(at);
+            next = due.next_allowed_by_calendars(at);
+        }
+        Some((found, false))
     };
     catch_panic(search).flatten().unwrap_or_default()
-}
-
-fn search_occurrences(
-    recurrence: &Recurrence,
-    calendars: &Calendars,
-    status: &TaskStatus,
-    (from, to): (Timestamp, Timestamp),
-    most: usize,
-) -> (Vec<Timestamp>, bool) {
-    let mut due = Occurrences::new(recurrence, calendars);
-    let NextRun::At(first) = next_after_pause(status, &mut due) else {
-        return (Vec::new(), false);
-    };
-    let recurs = status.kind == ScheduleKind::Periodic;
-    let is_open = calendars.closed_interval_at(first).is_none();
-    if !recurs {
-        let is_within = is_open && first >= from && first < to;
-        return (is_within.then_some(first).into_iter().collect(), false);
-    }
-    let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
-    // Occurrences before the range use up the count too. Counting them has its own step budget, to leave enough for the search below.
-    let left = left.map(|left| left - Occurrences::new(recurrence, calendars).count_in(first, from, left).0);
-    let left = left.map_or(usize::MAX, |left| usize::try_from(left).unwrap_or(usize::MAX));
-    let mut next = if is_open && first >= from {
-        NextOccurrence::At(first)
-    } else {
-        due.next_allowed_by_calendars(first.max(from).plus_millis(-1))
-    };
-    let mut found = Vec::new();
-    while let NextOccurrence::At(at) = next {
-        if at >= to || found.len() == left {
-            break;
-        }
-        if found.len() == most {
-            return (found, true);
-        }
-        found.push(at);
-        next = due.next_allowed_by_calendars(at);
-    }
-    (found, false)
 }
 
 #[cfg(test)]
