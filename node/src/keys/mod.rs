@@ -127,11 +127,6 @@ impl Keys {
         self.ring.read().newest.clone()
     }
 
-    /// Returns the cluster key of an epoch, if this node has it.
-    pub(crate) fn cluster_key_for_epoch(&self, epoch: u32) -> Option<Arc<ClusterKey>> {
-        self.ring.read().keys.get(&epoch).cloned()
-    }
-
     /// Returns the fingerprint of the newest cluster key.
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         self.ring.read().newest.fingerprint()

@@ -72,8 +72,7 @@ pub(crate) fn decrypt(
 /// because this node's own numbering of its keys may briefly differ from the cluster's.
 pub(crate) fn key_for_epoch(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
-    let mut candidates = keys.cluster_key_for_epoch(epoch).into_iter().chain([keys.newest_cluster_key()]);
-    candidates.find(|key| key.fingerprint().0 == *fingerprint)
+    keys.all_cluster_keys().into_iter().map(|(_, key)| key).find(|key| key.fingerprint().0 == *fingerprint)
 }
 
 /// Returns the newest cluster key and its epoch, for encrypting new values.
