@@ -4,7 +4,7 @@
 //! once.
 
 use super::tasks::changes::key_reused_error;
-use super::{ApiContext, CallerApi, redact};
+use super::{CallerApi, redact};
 use crate::schedules::calendar_fetch::{self, FetchedCalendar};
 use crate::shared::StopOnFault;
 use crate::shared::shares::{Pool, QuotaKey};
@@ -14,7 +14,7 @@ use sched_core::Rejection;
 use sched_core::access::{Access, NamespaceRules};
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::call::Call;
-use sched_core::command::{Command, Reply};
+use sched_core::command::Command;
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
 use sched_core::tables::{Key, View, keys, read_record};
@@ -37,43 +37,27 @@ pub(crate) async fn set(api: &CallerApi, mut call: v1::SetCalendarRequest) -> Re
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
     validate::validate_calendar(&calendar)?;
-    if let Some(source) = calendar.source.take() {
-        if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), Call::SetCalendar)? {
-            return build_set_reply(api, &namespace, &name, &reply, warnings);
+    let repeated = context.reply_for_repeated_request(&api.replica.view(), Call::SetCalendar)?;
+    let reply = if let Some(reply) = repeated {
+        reply
+    } else {
+        if let Some(source) = calendar.source.take() {
+            FetchedCalendar { calendar, warnings } = fetch_source(api, &namespace, (calendar, *source)).await?;
         }
-        FetchedCalendar { calendar, warnings } = fetch_source(api, &namespace, (calendar, *source)).await?;
-    }
-    ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Rejection::invalid("calendar.zone", e.to_string()))?;
-    let command = Command::SetCalendar {
-        namespace: namespace.clone(),
-        name: name.clone(),
-        calendar: Box::new(calendar),
-        generation: call.generation,
+        ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Rejection::invalid("calendar.zone", e.to_string()))?;
+        let command = Command::SetCalendar {
+            namespace: namespace.clone(),
+            name: name.clone(),
+            calendar: Box::new(calendar),
+            generation: call.generation,
+        };
+        context.propose(api, command).await?
     };
-    let reply = context.propose(api, command).await?;
-    build_set_reply(api, &namespace, &name, &reply, warnings)
-}
-
-/// Builds the reply to `SetCalendar`. The numbers of days and intervals come from the stored calendar, which another call may have changed
-/// in the meantime.
-fn build_set_reply(
-    api: &ApiContext,
-    namespace: &str,
-    name: &str,
-    reply: &Reply,
-    warnings: Vec<String>,
-) -> Result<v1::SetCalendarReply, ApiError> {
-    let reply = to_wire::set_calendar_reply(reply).ok_or_else(key_reused_error)?;
-    let key = Key::Calendar(namespace, name);
-    let stored: Option<Calendar> = read_record(&api.replica.view(), &key).or_stop();
-    let stored = stored.map(|calendar| to_wire::calendar_summary(name, &calendar));
-    Ok(v1::SetCalendarReply {
-        name: name.to_owned(),
-        days: stored.as_ref().map_or(0, |calendar| calendar.days),
-        intervals: stored.as_ref().map_or(0, |calendar| calendar.intervals),
-        warnings,
-        ..reply
-    })
+    let reply = to_wire::set_calendar_reply(&reply).ok_or_else(key_reused_error)?;
+    // The numbers come from the stored calendar, which another call may have changed in the meantime.
+    let stored: Option<Calendar> = read_record(&api.replica.view(), &Key::Calendar(&namespace, &name)).or_stop();
+    let summary = stored.map(|calendar| to_wire::calendar_summary(&name, &calendar)).unwrap_or_default();
+    Ok(v1::SetCalendarReply { name, days: summary.days, intervals: summary.intervals, warnings, ..reply })
 }
 
 /// Fetches a new calendar from its source URL, after checking that the caller may use that source.
