@@ -3,7 +3,7 @@
 
 use super::CallerApi;
 use super::lists::{SearchLimit, page_size, position_at};
-use super::reads::{optional_task, resolve_task};
+use super::reads::{optional_task, resolve_task, task_and_status};
 use super::tasks::task_filter::Filter;
 use super::tasks::task_lists::{INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
 use crate::schedules::calendars::CalendarCache;
@@ -238,7 +238,7 @@ fn build_reply(
             break;
         }
         read_last = key.or(read_last);
-        let (Some(status), Some(task)) = (state::read_task_status(view, id)?, state::task(view, id)?) else {
+        let Ok((task, status)) = task_and_status(view, id) else {
             continue;
         };
         if !access.can_access_task(view, &status.namespace, id)? || !filter.matches(&task) {

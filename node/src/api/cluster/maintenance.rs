@@ -2,7 +2,7 @@
 
 use super::overview::forwarded_request;
 use crate::api::CallerApi;
-use crate::api::service::{Handlers, RpcResult};
+use crate::api::service::{Handlers, RpcResult, serve};
 use crate::auth::end_stream_on_revocation;
 use crate::backup::{self, ChunkStream};
 use crate::leader::cluster::upgrade::highest_common_feature_level;
@@ -19,8 +19,11 @@ use sched_proto::v1::{BackupRequest, UpgradeReply, UpgradeRequest};
 use sched_raft::ProposeError;
 use tonic::{Request, Response};
 
-#[tonic::async_trait]
-impl Maintenance for Handlers {
+serve! {
+    Maintenance for Handlers {
+        upgrade(UpgradeRequest) = raise_feature_level;
+    }
+
     type BackupStream = ChunkStream;
 
     async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
@@ -39,11 +42,6 @@ impl Maintenance for Handlers {
             let _ = (&permit, &only);
             chunk
         }))))
-    }
-
-    async fn upgrade(&self, request: Request<UpgradeRequest>) -> RpcResult<UpgradeReply> {
-        let (api, call) = self.split(request)?;
-        Ok(Response::new(raise_feature_level(&api, call).await?))
     }
 }
 

@@ -12,8 +12,8 @@ use crate::auth::origin;
 use crate::leader::cluster::disk_guard;
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
+use crate::status;
 use crate::status::ApiError;
-use crate::{state, status};
 use sched_core::call::Call;
 use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
 use sched_core::schedule::Schedule;
@@ -84,8 +84,9 @@ async fn plan_definition_change(
 ) -> Result<ApplyPlan, ApiError> {
     let (wanted, stored) = load_requested_and_stored_task(api, call, now).await?;
     check_preconditions(call, stored.as_ref())?;
-    let is_parent_alive =
-        |parent: &TaskRef| is_created_before(call, parent) || task_exists_and_has_not_ended(api, parent);
+    let is_parent_alive = |parent: &TaskRef| {
+        is_created_before(call, parent) || load_task(api, parent).is_ok_and(|parent| !parent.status.state.is_ended())
+    };
     let (mut items, stored) = match stored {
         Some(ended) if has_ended_but_has_live_parents(&ended, &wanted.spec, is_parent_alive) => {
             let task = TaskRef::Id(ended.id);
@@ -184,13 +185,6 @@ fn has_ended_but_has_live_parents(
     state.is_ended() && state != TaskState::Terminated && parents.iter().any(is_alive)
 }
 
-fn task_exists_and_has_not_ended(api: &CallerApi, task: &TaskRef) -> bool {
-    let view = api.replica.view();
-    let id = reads::resolve_task(&view, &api.caller.access, task).ok();
-    let status = id.and_then(|id| state::read_task_status(&view, id).or_stop());
-    status.is_some_and(|status| !status.state.is_ended())
-}
-
 fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
     call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
 }
@@ -271,7 +265,7 @@ fn build_apply_reply(
     let mut warnings = warnings::for_task(api, view, id).or_stop();
     // Users apply the same files repeatedly, so an unchanged task gets no advice.
     if result != ApplyResult::Unchanged {
-        warnings.extend(warnings::advise(&api.leadership, view, id).or_stop());
+        warnings.extend(warnings::advise(&api.leadership, view, id));
     }
     // Report success even if the task has been deleted meanwhile, because the change itself was made.
     let task = reads::read_task_with_next_occurrence(api, view, id).unwrap_or_else(|_| v1::Task {

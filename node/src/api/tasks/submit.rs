@@ -117,7 +117,7 @@ async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Resul
     let tasks =
         positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
     let (leadership, view) = (api.leadership.clone(), api.replica.view());
-    let advise = move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id).or_stop());
+    let advise = move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id));
     for (index, warnings) in api.auth.effort.run_each(api.caller.principal, tasks, advise).await.unwrap_or_default() {
         if let Ok(reply) = &mut replies[index] {
             reply.warnings.extend(warnings);

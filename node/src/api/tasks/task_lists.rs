@@ -5,10 +5,10 @@ use super::task_filter::Filter;
 use crate::api::CallerApi;
 use crate::api::jobs::figures::JobReader;
 use crate::api::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
-use crate::api::reads::{task_to_wire, with_next_occurrence};
+use crate::api::reads::{task_and_status, task_to_wire, with_next_occurrence};
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
-use crate::state::{self, END_KEY, decode_run_id};
+use crate::state::{END_KEY, decode_run_id};
 use crate::status;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
@@ -362,9 +362,7 @@ fn read_page(
             names += 1;
             let Some(entry) = entry else { continue };
             page.count_read();
-            let (Some(status), Some(task)) =
-                (state::read_task_status(view, entry.task)?, state::task(view, entry.task)?)
-            else {
+            let Ok((task, status)) = task_and_status(view, entry.task) else {
                 continue;
             };
             if access.can_access_task(view, &status.namespace, entry.task)?

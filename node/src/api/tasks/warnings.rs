@@ -4,12 +4,12 @@
 //! [`advise`] adds the warnings that depend on workers and on the schedule. Computing these extra warnings requires a search, so a `Submit`
 //! call returns them only on request.
 
+use crate::api::reads::task_and_status;
 use crate::keys::secrets::may_send_to;
 use crate::leader::alerts::notify::{Endpoint, check_relay};
 use crate::leader::{Leadership, find_secret, may_use_secret};
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
 use sched_core::access::{NamespaceRules, Secret};
 use sched_core::alerts::channel::{Channel, Format};
 use sched_core::alerts::problem::{Problem, ProblemId, find_receivers};
@@ -24,7 +24,7 @@ use sched_proto::action::{Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_name
 /// Returns the warnings about a stored task. Also checks the task against its namespace's rules, because the rules may have changed since
 /// the task was accepted.
 pub(crate) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
-    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
+    let Ok((task, status)) = task_and_status(view, id) else {
         return Ok(Vec::new());
     };
     let mut warnings = check_receivers(view, &status.namespace, &status.policy.notify)?;
@@ -76,17 +76,15 @@ pub(crate) fn for_definition(
 }
 
 /// Returns warnings if a stored task will not run at the times its owner probably expects.
-pub(crate) fn advise(leadership: &Leadership, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
-    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
-        return Ok(Vec::new());
-    };
+pub(crate) fn advise(leadership: &Leadership, view: &impl View, id: TaskId) -> Vec<String> {
+    let Ok((task, status)) = task_and_status(view, id) else { return Vec::new() };
     let shared = &leadership.auth.shared;
     let warnings = [
         check_next_run(shared, view, &task, &status),
         check_months(shared, &task.spec),
         check_workers(leadership, &status),
     ];
-    Ok(warnings.into_iter().flatten().collect())
+    warnings.into_iter().flatten().collect()
 }
 
 /// Returns a warning if the task's next occurrence falls in a period that a calendar excludes.
