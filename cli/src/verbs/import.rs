@@ -9,10 +9,12 @@ use crate::view::time::{format_in_zone, now};
 use crate::{output, sources};
 use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
-use sched_core::task::PolicySpec;
+use sched_core::ids::TaskRef;
+use sched_core::task::{PolicySpec, TaskSpec};
+use sched_document::view::FieldDifference;
 use sched_document::{Document, name};
 use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, Job};
-use sched_proto::show::shell_quote;
+use sched_proto::show::{decode_task_spec, shell_quote};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -74,15 +76,19 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
             job.source
         )));
     }
-    // A cron job, a timer and a task that someone has written can all be called `backup`.
-    for job in jobs.iter().filter(|job| job.origin.is_some() && job.task.is_some()) {
-        let existing = cluster.find_task(&cluster.task_ref(&job.name)).await?.and_then(|task| task.spec);
-        if existing.is_some_and(|spec| spec.labels.get(IMPORT_LABEL) != Some(&value_name(args.system))) {
-            let name = &job.name;
+    for document in &documents {
+        let name = document.text(name::NAME).unwrap_or_default();
+        let task = TaskRef::parse(name, document.text(name::NAMESPACE).unwrap_or(cluster.global.namespace()));
+        let Some(stored) = cluster.find_task(&task).await?.as_ref().and_then(decode_task_spec) else { continue };
+        // A cron job, a timer and a task that someone has written can all be called `backup`.
+        if stored.labels.get(IMPORT_LABEL) != Some(&value_name(args.system))
+            && jobs.iter().any(|job| job.name == name && job.origin.is_some())
+        {
             return Err(CliError::Failed(format!(
                 "task {name} is not from this import; rename it, or use -n. Nothing has changed"
             )));
         }
+        warn_of_overwritten_fields(name, &stored, document);
     }
     let without_task = jobs.iter().filter(|job| job.task.is_none());
     let text = serde_json::to_string(&documents).map_err(CliError::usage)?;
@@ -98,6 +104,18 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         wait: false,
     };
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
+}
+
+/// Names the fields of a stored task that lose their values, because an operator may have set them since the last import.
+pub(super) fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported: &Document) {
+    let lost = FieldDifference::between(&Document::from_spec(stored), imported).into_iter();
+    let lost = lost.filter(|one| !one.from.is_empty() && one.field != name::NAMESPACE);
+    let fields = Vec::from_iter(lost.map(|one| one.field)).join(", ");
+    if !fields.is_empty() {
+        output::print_warning(&format!(
+            "{task}: the import overwrites or removes {fields}; `schedcli revisions` keeps the old values"
+        ));
+    }
 }
 
 /// If the job comes from a personal crontab, returns the user who owns that crontab. Callers use this so that a mistake in one user's

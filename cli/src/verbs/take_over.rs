@@ -34,7 +34,7 @@ use sched_document::view::AppliedTaskView;
 use sched_import::{CrontabPlace, IMPORT_LABEL, Job, Origin, Original, TAKE_OVER_LABEL};
 use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
-use sched_proto::show::next_run_time;
+use sched_proto::show::{decode_task_spec, next_run_time};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Permissions};
@@ -434,6 +434,11 @@ async fn check_handover(
     let request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
     if cluster.client.call(request).await?.result() != v1::ApplyResult::Created && job.id.is_none() {
         return Err(CliError::Failed("another task has its name; rename or dequeue that task".to_owned()));
+    }
+    if !job.keeps_task
+        && let Some(stored) = cluster.find_task(&job.by_name()).await?.as_ref().and_then(decode_task_spec)
+    {
+        import::warn_of_overwritten_fields(&job.name, &stored, &job.task);
     }
     let imported_name = job.name.strip_prefix(&format!("{host}.")).unwrap_or(&job.name);
     let imported = cluster.find_task(&cluster.task_ref(imported_name)).await?;

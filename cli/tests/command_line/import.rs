@@ -1,7 +1,8 @@
 //! `import` and `next --from`: the plan, the documents, and what is refused.
 
 use crate::support::{
-    assert_contains_all, assert_fails_without_cluster, command, run_at, run_to_completion, run_without_cluster,
+    assert_contains_all, assert_fails_without_cluster, command, run_at, run_ok, run_to_completion, run_with_input,
+    run_without_cluster, start_node,
 };
 
 const CRONTAB: &[u8] =
@@ -85,4 +86,16 @@ async fn next_explains_expressions_of_other_systems() {
     next("--from systemd 00:00:00.5").await.expect_failure(2, &["cannot be carried over"]);
     next("--from quartz").await.expect_failure(2, &["EXPRESSION"]);
     next("--cron @daily @daily").await.expect_failure(2, &["cannot be used with"]);
+}
+
+#[tokio::test]
+async fn second_import_names_the_settings_that_it_overwrites() {
+    let (cluster, line) = (start_node().await, format!("{FLAGS} --user ann --apply"));
+    run_ok(&cluster, "namespace set default --users ann").await;
+    run_with_input(&cluster, &line, CRONTAB).await.expect_success();
+    run_ok(&cluster, "update ann~nightly --time-limit 1h").await;
+    let second = run_with_input(&cluster, &line, CRONTAB).await;
+    second.assert_stderr_contains("ann~nightly: the import overwrites or removes policy.time_limit;");
+    let third = run_with_input(&cluster, &line, CRONTAB).await;
+    assert!(!third.stderr.contains("overwrites"), "{third:?}");
 }
