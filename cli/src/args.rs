@@ -24,7 +24,7 @@ pub(crate) use runs::{
 };
 
 use crate::flags::{
-    RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, parse_integer, parse_key_value,
+    RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, flag_fields, parse_integer, parse_key_value,
 };
 use clap::builder::PossibleValuesParser;
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
@@ -506,7 +506,8 @@ pub(crate) struct NextOccurrencesArgs {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
     /// Explain an expression of another system; see docs/guides/moving-in.md
-    #[arg(long, value_name = "SYSTEM", value_parser = source_system_parser(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
+    #[arg(long, value_name = "SYSTEM", value_parser = source_system_parser(), requires = "expression", conflicts_with_all = ["explain", "name"])]
+    #[arg(conflicts_with_all = flag_fields(true).map(|field| field.name.as_str()).filter(|id| *id != name::SCHEDULE_TZ))]
     pub(crate) from: Option<String>,
     /// With --from: the expression
     #[arg(requires = "from", conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE])]

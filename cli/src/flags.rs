@@ -128,7 +128,7 @@ pub(crate) type RecurrenceFlags = FieldFlags<true>;
 pub(crate) struct FieldFlags<const ONLY_RECURRENCE: bool>(pub(crate) Document);
 
 /// Returns the fields that get a flag.
-fn flag_fields(only_recurrence: bool) -> impl Iterator<Item = &'static Field> + Clone {
+pub(crate) fn flag_fields(only_recurrence: bool) -> impl Iterator<Item = &'static Field> + Clone {
     const RECURRENCE_FLAGS: [&str; 11] =
         ["every", "anchor", "cron", "rrule", "dtstart", "rdate", "exdate", "tz", "dst", "calendars", "on_closed"];
     fields().iter().filter(move |field| {

@@ -28,6 +28,10 @@ async fn next_refuses_flags_that_do_not_apply() {
         let ran = run_without_cluster(&format!("next --cron @daily {flag} 2027-01-01T00:00:00Z")).await;
         ran.expect_failure(2, &[flag, "only together with"]);
     }
+    for (flag, value) in [("--anchor", "2027-01-01T00:00Z"), ("--exdate", "2027-01-01T00:00Z"), ("--name", "a")] {
+        let ran = run_without_cluster(&format!("next --from kubernetes '@every 1h' {flag} {value}")).await;
+        ran.expect_failure(2, &[flag, "cannot be used with"]);
+    }
 }
 
 #[tokio::test]
