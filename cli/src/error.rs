@@ -14,7 +14,7 @@ pub(crate) const USAGE: u8 = 2;
 /// No node replied.
 pub(crate) const UNREACHABLE: u8 = 3;
 /// No such task or run.
-const NOT_FOUND: u8 = 4;
+pub(crate) const NOT_FOUND: u8 = 4;
 
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
@@ -28,9 +28,9 @@ pub(crate) enum CliError {
     /// A call failed for one of several items. The string names that item.
     #[error("{0}: {1}")]
     About(String, Box<ClientError>),
-    /// A call failed. The string is advice for the user.
+    /// Another error, with advice for the user.
     #[error("{0}\n{1}")]
-    Advised(Box<ClientError>, &'static str),
+    Advised(Box<CliError>, String),
     /// The command failed, and its messages are already printed.
     #[error("")]
     AlreadyReported(u8),
@@ -60,12 +60,13 @@ impl CliError {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             CliError::Usage(_) => USAGE,
-            CliError::Client(error) | CliError::About(_, error) | CliError::Advised(error, _) => match **error {
+            CliError::Client(error) | CliError::About(_, error) => match **error {
                 ClientError::Endpoint { .. } | ClientError::Credentials(_) | ClientError::Invalid(_) => USAGE,
                 _ if error.is_unreachable() => UNREACHABLE,
                 _ if error.is_not_found() => NOT_FOUND,
                 _ => REFUSED,
             },
+            CliError::Advised(error, _) => error.exit_code(),
             CliError::NotFound(_) => NOT_FOUND,
             CliError::AlreadyReported(code) => *code,
             // A closed pipe is not an error: in `schedcli list | head`, the reader stops on purpose.

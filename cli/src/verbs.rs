@@ -29,7 +29,7 @@ mod warnings;
 mod workers;
 
 use crate::args::{Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs, ImportVerb, Paging, ShowVerb, Verb};
-use crate::error::CliError;
+use crate::error::{CliError, NOT_FOUND, UNREACHABLE};
 use crate::flags::replace_fields_with_flags;
 use crate::output;
 use crate::view::time;
@@ -173,7 +173,7 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
     let is_other_cluster = |error: &ClientError| {
         matches!(error, ClientError::Untrusted { reason: UntrustedServerError::Cluster { .. }, .. })
     };
-    match execute_on_cluster(&cluster, verb, options.deadline).await {
+    let outcome = match execute_on_cluster(&cluster, verb, options.deadline).await {
         Err(CliError::Client(error)) if matches!(*error, ClientError::Refused(_)) => {
             Err(suggest_task(&cluster, *error).await.into())
         }
@@ -181,15 +181,29 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
         // Tell the user that they are logged in to another cluster. Only a saved login has node addresses, and it takes precedence over any
         // cluster key on this machine.
         Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
-            Err(CliError::Advised(error, OTHER_CLUSTER_ADVICE))
+            Err(CliError::Advised(Box::new(CliError::Client(error)), OTHER_CLUSTER_ADVICE.to_owned()))
         }
         Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_cluster_key() => {
             // The error would name the cluster of the user's own key, which this very command may have created.
             output::print_message(&format!("schedcli: {NOT_LOGGED_IN_ADVICE}"));
-            Err(CliError::AlreadyReported(crate::error::UNREACHABLE))
+            Err(CliError::AlreadyReported(UNREACHABLE))
         }
         done => done,
+    };
+    outcome.map_err(|error| mention_variable(&cluster.global, error))
+}
+
+/// Adds the environment variable that may have caused `error`, because the user does not see it in the command.
+fn mention_variable(global: &GlobalOptions, error: CliError) -> CliError {
+    let (variable, used) = match error.exit_code() {
+        UNREACHABLE if global.context.is_none() => (ENDPOINT_VARIABLE, global.endpoint.join(",")),
+        NOT_FOUND => ("SCHED_NAMESPACE", global.namespace().to_owned()),
+        _ => return error,
+    };
+    if used.is_empty() || std::env::var(variable).as_ref() != Ok(&used) {
+        return error;
     }
+    CliError::Advised(Box::new(error), format!("Your environment sets {variable}={used}"))
 }
 
 /// If `error` reports an unknown task name, adds a hint about which task the user probably meant.

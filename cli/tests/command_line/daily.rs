@@ -109,3 +109,19 @@ async fn status_lists_the_newest_of_more_than_100_problems() {
     }
     assert_contains_all(&run_ok(&cluster, "status").await, &["t99 ", "t103 ", "and 3 more"]);
 }
+
+#[tokio::test]
+async fn error_names_the_variable_that_may_have_caused_it() {
+    let cluster = start_node().await;
+    let endpoints = cluster.endpoint_list();
+    let fail = async |endpoints: &str, line: &str| {
+        let mut command = command(endpoints, line);
+        command.env("SCHED_NAMESPACE", "shpo");
+        run_to_completion(command, b"").await
+    };
+    fail("127.0.0.1:1", "list --deadline 100ms").await.expect_failure(3, &["SCHED_ENDPOINT=127.0.0.1:1"]);
+    for line in ["get x", "resume x y"] {
+        fail(&endpoints, line).await.expect_failure(4, &["SCHED_NAMESPACE=shpo"]);
+    }
+    assert!(!fail(&endpoints, "get x -n shop").await.stderr.contains("SCHED_NAMESPACE"));
+}
