@@ -10,7 +10,7 @@ use sched_document::view::{AppliedTaskView, TaskDetails};
 use sched_document::{Document, fields, name};
 use sched_proto::show::{Condition, State, decode_task_spec, next_run_time};
 use sched_proto::v1;
-use std::fmt::{Display, Write as _};
+use std::fmt::Write as _;
 
 /// Width of the table of tasks, unless the user asks for the wide format.
 const LIST_COLUMNS: usize = 100;
@@ -46,9 +46,16 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     })
 }
 
-/// Formats the state of a task, or a dash for a task that a dry run would create.
-fn format_handle_state(task: &v1::TaskReply) -> String {
-    format_state(or_dash((task.state() != v1::TaskState::Unspecified).then(|| State(task.state()))), task.paused)
+/// Formats the state of a task as `list` does, or a dash for a task that a dry run would create.
+pub(crate) fn format_handle_state(task: &v1::TaskReply) -> String {
+    match task.state() {
+        v1::TaskState::Unspecified => "-".to_owned(),
+        // The task was just submitted or dequeued, so its history does not matter.
+        _ if task.condition.is_empty() => {
+            Condition::of(&v1::Task { state: task.state, ..Default::default() }).to_string()
+        }
+        _ => task.condition.clone(),
+    }
 }
 
 /// Formats a task's next run time. If a calendar blocks that time, the text gives the next allowed time and names the calendar.
@@ -59,11 +66,6 @@ fn format_next_run(task: &v1::TaskReply) -> Option<String> {
     };
     let open = time::format_instant(task.next_open_unix_ms, &task.zone).unwrap_or_else(|| "no run".to_owned());
     Some(format!("{open} ({} is closed by {calendar})", next.unwrap_or_default()))
-}
-
-fn format_state(state: impl Display, paused: bool) -> String {
-    let pause = if paused { " (paused)" } else { "" };
-    format!("{state}{pause}")
 }
 
 /// Formats a table of tasks, and below it a table of jobs. They have a namespace column only if the tasks are in different namespaces.
@@ -101,7 +103,7 @@ pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool, has_hosts: bo
         [
             task.id.to_string(),
             namespace(task),
-            format_state(or_dash(v1::TaskReply::from(task).name), task.pause.is_some()),
+            or_dash(v1::TaskReply::from(task).name) + if task.pause.is_some() { " (paused)" } else { "" },
             job.scheduled.to_string(),
             job.waiting.to_string(),
             job.running.to_string(),

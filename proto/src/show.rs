@@ -255,6 +255,7 @@ impl From<&v1::Task> for v1::TaskReply {
             id: task.id,
             name: task.spec.as_ref().and_then(|spec| spec.name.clone()),
             state: task.state,
+            condition: Condition::of(task).to_string(),
             next_run: task.next_run,
             paused: task.pause.is_some(),
             generation: task.generation,

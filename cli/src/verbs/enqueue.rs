@@ -5,6 +5,7 @@ use crate::args::Enqueue;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, replace_fields_with_flags, usage_error};
 use crate::output;
+use crate::view::format_handle_state;
 use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
@@ -12,7 +13,7 @@ use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
 use sched_document::view::AppliedTaskView;
 use sched_document::{Document, name};
-use sched_proto::show::{Instant, State, next_run_time};
+use sched_proto::show::{Condition, Instant, State, next_run_time};
 
 pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(), CliError> {
     if let Some(file) = &args.file {
@@ -73,7 +74,7 @@ fn report_due_time(spec: &TaskSpec, document: &Document, handle: &v1::TaskReply)
                 u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", format_duration(ms)));
             output::print_message(&format!("task {} is due {clock}{local}, {wait}", handle.id));
         }
-        None => output::print_hint(&format!("task {} is {}", handle.id, State(handle.state()))),
+        None => output::print_hint(&format!("task {} is {}", handle.id, format_handle_state(handle))),
     }
     if document.has(name::ACTION_COMMAND) && !document.has(name::ACTION_DIR) && !document.has(name::ACTION_IMAGE) {
         output::print_hint("it runs in the work folder of its worker; --dir PATH names another");
@@ -103,6 +104,9 @@ fn name_taken_message(task: &v1::Task) -> String {
             "task {id} {name:?} has {state}; to run it again: schedcli run {name}; to free the name: schedcli dequeue {name}"
         )
     } else {
-        format!("there is a task {name:?} already ({id}, {state}); to change it: schedcli update {name} …")
+        format!(
+            "there is a task {name:?} already ({id}, {}); to change it: schedcli update {name} …",
+            Condition::of(task)
+        )
     }
 }

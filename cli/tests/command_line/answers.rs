@@ -157,7 +157,7 @@ async fn task_may_depend_on_later_task_in_same_file() {
 async fn an_update_says_that_the_task_is_paused() {
     let cluster = full_cluster().await;
     let shown = run_ok(&cluster, "update report --tries 4").await;
-    assert!(shown.contains("(paused)"), "{shown}");
+    assert!(shown.contains("PAUSED"), "{shown}");
 }
 
 #[tokio::test]

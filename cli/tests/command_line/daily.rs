@@ -125,3 +125,17 @@ async fn error_names_the_variable_that_may_have_caused_it() {
     }
     assert!(!fail(&endpoints, "get x -n shop").await.stderr.contains("SCHED_NAMESPACE"));
 }
+
+#[tokio::test]
+async fn explain_and_replies_show_the_same_state_as_list() {
+    let cluster = start_node_with_slots(1).await;
+    for (name, state) in [("ok", "OK"), ("fail", "FAILING")] {
+        let enqueue = format!("enqueue --name {name} --manual --sample {name}");
+        run_ok(&cluster, &enqueue).await;
+        run(&cluster, &format!("run {name} --wait")).await;
+        for verb in ["list", "explain", "update --owner ann"] {
+            assert_contains_all(&run_ok(&cluster, &format!("{verb} {name}")).await, &[state]);
+        }
+        assert_fails(&cluster, &enqueue, 1, &[state]).await;
+    }
+}

@@ -165,7 +165,7 @@ async fn refusal_exits_with_1_and_not_found_with_4() {
     run_ok(&cluster, "enqueue --manual --name here --sample ok").await;
     let ran = run(&cluster, "dequeue nobody here").await;
     assert_eq!(ran.code, 4, "{ran:?}");
-    assert!(ran.stdout.contains("TERMINATED") && ran.stderr.contains("nobody"), "{ran:?}");
+    assert!(ran.stdout.contains("DEQUEUED") && ran.stderr.contains("nobody"), "{ran:?}");
 }
 
 #[tokio::test]

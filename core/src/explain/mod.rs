@@ -79,20 +79,20 @@ impl NextOccurrenceFacts {
     }
 }
 
-/// Explains a task. Returns `None` if it does not exist.
+/// Explains a task, for which lists show the word `state`. Returns `None` if it does not exist.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn explain_task(
     view: &impl View,
     id: TaskId,
+    state: &str,
     ahead: &NextOccurrenceFacts,
 ) -> Result<Option<Vec<String>>, StorageFault> {
     let Some((task, status)) = read_task(view, id)? else {
         return Ok(None);
     };
     let name = task.spec.name.as_ref().map(|name| format!(" {name:?}")).unwrap_or_default();
-    let state = if is_waiting(view, id, &status)? { "WAITING" } else { status.state.as_str() };
     let mut lines = vec![format!("Task {id}{name} ({}) is {state}.", task.spec.schedule)];
     explain_blockers(view, &status, &mut lines)?;
     if is_dequeue_spooled(view, id)? {

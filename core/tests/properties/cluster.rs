@@ -432,7 +432,7 @@ impl Records {
         let (spec, status) = self.task(id)?;
         let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
         let ahead = NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
-        Some(explain_task(&self.0, TaskId(id), &ahead).expect("readable")?.join("\n"))
+        Some(explain_task(&self.0, TaskId(id), status.state.as_str(), &ahead).expect("readable")?.join("\n"))
     }
 
     /// Submits the stored definitions of tasks to an empty cluster, each as soon as it is accepted, and without calendars.

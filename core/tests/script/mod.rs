@@ -624,7 +624,13 @@ impl ScriptRunner {
             Ok(run) => sched_core::explain::explain_run(&self.tables, run),
             Err(_) => {
                 let ahead = sched_core::explain::NextOccurrenceFacts::default();
-                sched_core::explain::explain_task(&self.tables, TaskId(what.parse().expect("task id")), &ahead)
+                let id = TaskId(what.parse().expect("task id"));
+                let status: Option<TaskStatus> = read_record(&self.tables, &Key::Status(id)).expect("readable");
+                let state = status.as_ref().map_or("", |status| {
+                    let is_waiting = sched_core::explain::is_waiting(&self.tables, id, status).expect("readable");
+                    if is_waiting { "WAITING" } else { status.state.as_str() }
+                });
+                sched_core::explain::explain_task(&self.tables, id, state, &ahead)
             }
         };
         for line in lines.expect("readable").unwrap_or_else(|| vec!["there is none".into()]) {

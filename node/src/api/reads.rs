@@ -30,6 +30,7 @@ use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::WAIT_MS_MAX;
+use sched_proto::show::Condition;
 use sched_proto::v1;
 use std::pin::pin;
 use std::time::Duration;
@@ -183,11 +184,13 @@ pub(crate) async fn explain_task_or_run(
             let id = resolve_task(&view, &access, &task)
                 .or_else(|error| find_dequeued(&view, &access, &task).ok_or(error))?;
             let ahead = load_next_occurrence(api, id).await?;
-            let lines = explain::explain_task(&view, id, &ahead).or_stop();
+            let (task, status) = task_and_status(&view, id)?;
+            let job = JobReader::new(api.clock.now()).read(&view, &access, id, &task, &status).or_stop();
+            let listed = v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
+            let lines = explain::explain_task(&view, id, &Condition::of(&listed).to_string(), &ahead).or_stop();
             let mut lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
             let warnings = warnings::for_task(api, &view, id).or_stop();
             lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
-            let (task, status) = task_and_status(&view, id)?;
             lines.extend(crate::leader::workers::local_tasks::explain(&view, &task.spec, &status));
             if status.job.is_some() && status.state.is_ended() {
                 lines.push(

@@ -262,7 +262,7 @@ fn job_changes_once_all_workers_that_know_it_agree() {
         let warning = "shop.c is no longer in the code, so its schedule was removed";
         expect(json!({"updated": ["shop.b"], "dequeued": ["shop.c"], "warnings": [warning]})).await?;
         let explained = cluster.cli_ok(&["explain", "shop.c"]).await?;
-        ensure!(explained.contains("TERMINATED") && explained.contains("deployment"), "{explained}");
+        ensure!(explained.contains("DEQUEUED") && explained.contains("deployment"), "{explained}");
         expect(json!({})).await?;
         ensure!(put_app(node, "old", &before).await?.json()?["waiting_for"] == json!(["new"]));
         let once = json!({"name": "shop.once", "action": {"queue": "q"}});

@@ -43,7 +43,13 @@ pub(crate) fn key_reused_error() -> ApiError {
 pub(crate) async fn dequeue(api: &CallerApi, mut call: v1::DequeueRequest) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    stopped_task_reply(api, &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
+    let reply = stopped_task_reply(api, &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)?;
+    // A task lives on while its dequeue is in the spool.
+    Ok(if reply.state() == sched_proto::v1::TaskState::Terminated {
+        reply
+    } else {
+        complete_task_reply(api, reply).await
+    })
 }
 
 /// Builds the reply for a task that was paused or dequeued. Neither changes which workers have a copy of it.
