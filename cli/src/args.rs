@@ -251,7 +251,7 @@ pub(crate) enum Verb {
     Dequeue(Dequeue),
     /// List, show and compare the definitions that a task has had
     Revisions(RevisionsArgs),
-    /// Import the jobs of cron, systemd, Kubernetes and others; shows a plan first
+    /// Import the jobs of cron, systemd or Kubernetes; shows a plan first
     Import(ImportArgs),
     /// Print tasks as documents, which `enqueue -f` accepts
     Export(Export),
@@ -500,7 +500,7 @@ pub(crate) struct Paging {
 #[derive(Args, Debug)]
 #[command(
     group(clap::ArgGroup::new("rule").args([name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE, "from"]).required(true)),
-    after_help = "Examples:\n  schedcli next --cron '0 9 * * 1-5' --tz Europe/Zurich\n  schedcli next --rrule 'FREQ=MONTHLY;BYDAY=-1FR' --dtstart 2027-01-01T17:00:00Z --count 12\n  schedcli next --from quartz '0 0 12 ? * 2-6'"
+    after_help = "Examples:\n  schedcli next --cron '0 9 * * 1-5' --tz Europe/Zurich\n  schedcli next --rrule 'FREQ=MONTHLY;BYDAY=-1FR' --dtstart 2027-01-01T17:00:00Z --count 12\n  schedcli next --from apscheduler '0 12 * * 0-4'"
 )]
 pub(crate) struct NextOccurrencesArgs {
     #[command(flatten)]

@@ -306,7 +306,7 @@ fn walk(
             let is_read = match system {
                 SourceSystem::Crontab => false,
                 SourceSystem::Systemd => depth == 1 && is_unit_subfolder(&name),
-                _ => depth < DEPTH_MAX,
+                SourceSystem::Kubernetes => depth < DEPTH_MAX,
             };
             if is_read {
                 walk(system, &path, depth + 1, found, left)?;
@@ -318,7 +318,7 @@ fn walk(
     Ok(())
 }
 
-/// Whether `path` is a type of file that `system` uses, such as an `.xml` file for Quartz. This check applies only to files found in a
+/// Whether `path` is a type of file that `system` uses, such as a `.timer` file for systemd. This check applies only to files found in a
 /// folder, not to files named on the command line.
 fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
@@ -328,8 +328,6 @@ fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
             matches!(ending, "timer" | "service" | "conf") || is_unit_link(&path.to_string_lossy())
         }
         SourceSystem::Kubernetes => matches!(ending, "yaml" | "yml" | "json"),
-        SourceSystem::Dkron => ending == "json",
-        SourceSystem::Quartz => ending == "xml",
     };
     has_ending && (path.is_file() || (system == SourceSystem::Systemd && is_empty_unit(path)))
 }

@@ -16,14 +16,6 @@ pub(crate) struct OffsetChange {
     pub(crate) after: i64,
 }
 
-impl OffsetChange {
-    /// Returns the range of local time that this change skips or repeats: its start in seconds after midnight, and its length in seconds.
-    pub(crate) fn affected_local_seconds(self) -> (i64, i64) {
-        let first = self.at + self.before.min(self.after);
-        (first.rem_euclid(86_400), (self.after - self.before).abs())
-    }
-}
-
 /// Number of clock changes to examine: enough for the next few years.
 const CHANGES_MAX: usize = 12;
 

@@ -4,10 +4,8 @@
 //! original. The result is a schedule in our own (native) syntax. Commands and policies are left to the importers.
 
 mod javascript;
-mod jvm;
 mod python;
 mod robfig;
-mod ruby_and_php;
 pub(crate) mod systemd;
 mod unix;
 
@@ -28,22 +26,12 @@ pub enum Dialect {
     Systemd,
     /// The schedule of a Kubernetes CronJob, or an expression for the Go library robfig/cron.
     Kubernetes,
-    /// The schedule of a Dkron job.
-    Dkron,
-    /// Quartz for Java.
-    Quartz,
-    /// `@Scheduled(cron = …)` of Spring.
-    Spring,
     /// `CronTrigger.from_crontab` of APScheduler.
     Apscheduler,
     /// `crontab(…)` of Celery beat.
     Celery,
     /// croniter for Python, as used by Airflow.
     Croniter,
-    /// dragonmantank/cron-expression for PHP, as used by Laravel.
-    Php,
-    /// fugit for Ruby, as used by rufus-scheduler and sidekiq-cron.
-    Fugit,
     /// cron-parser for JavaScript, as used by BullMQ.
     CronParser,
     /// The package `cron` for JavaScript, as used by NestJS.
@@ -69,14 +57,10 @@ impl Dialect {
             Dialect::Debian | Dialect::Cronie => unix::translate_vixie(text, self == Dialect::Debian),
             Dialect::Busybox => unix::translate_busybox(text),
             Dialect::Systemd => systemd::translate_on_calendar(text, context),
-            Dialect::Kubernetes | Dialect::Dkron => robfig::translate(text, self == Dialect::Dkron, context),
-            Dialect::Quartz => jvm::translate_quartz(text),
-            Dialect::Spring => jvm::translate_spring(text),
+            Dialect::Kubernetes => robfig::translate(text, context),
             Dialect::Apscheduler => python::translate_apscheduler(text),
             Dialect::Celery => python::translate_celery(text),
             Dialect::Croniter => python::translate_croniter(text),
-            Dialect::Php => ruby_and_php::translate_php(text, context),
-            Dialect::Fugit => ruby_and_php::translate_fugit(text, context),
             Dialect::CronParser => javascript::translate_cron_parser(text),
             Dialect::NpmCron => javascript::translate_npm_cron(text, context),
             Dialect::Croner => javascript::translate_croner(text),

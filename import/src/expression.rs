@@ -4,7 +4,7 @@
 //! express this behaviour, so this module imitates those searches and reports the runs that differ.
 
 use crate::apscheduler::Trigger;
-use crate::clock::{self, is_repeated_local_time, to_local_time};
+use crate::clock::{self, is_repeated_local_time};
 use crate::error::TranslationError;
 use crate::fields::{Fields, NativeCron, cron_schedule};
 use jiff::tz::TimeZone;
@@ -51,42 +51,10 @@ pub(crate) enum SearchBehavior {
     /// When the clock is set back, one hour occurs twice. The search finds runs in the second of these hours only if the search itself
     /// starts during that hour.
     SamePass,
-    /// The search finds a run only if the run's local time is later than the local time at which the search starts.
-    LaterOnTheClock,
-    /// The search skips a run that has the same local time as the start of the search. If the filter `weeks` is set, the search also skips
-    /// the weeks that the filter excludes.
-    OtherTimeOnTheClock { weeks: Option<WeekFilter> },
     /// If a clock change skips a run's local time, the run starts this many seconds after the change.
     SecondsAfterGap(i64),
     /// See [`Trigger`].
     Trigger(Box<Trigger>),
-}
-
-/// Selects every nth week, as the Ruby library fugit does. fugit counts weeks from Tuesday, 1 January 2019.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct WeekFilter {
-    pub(crate) every: i64,
-    pub(crate) plus: i64,
-    /// Bit set of the days of the month that match regardless of the week.
-    pub(crate) days: u64,
-}
-
-/// The day on which week 1 begins for the Ruby library fugit. It is a Tuesday.
-pub(crate) const FUGIT_FIRST_WEEK: jiff::civil::Date = jiff::civil::date(2019, 1, 1);
-
-impl WeekFilter {
-    /// Whether the Ruby library fugit accepts the time `at` when it searches for the next run. Both `at` and the start of its day must lie
-    /// in a selected week. These two times can be in different weeks, because summer time moves the start of fugit's weeks from 00:00 to
-    /// 01:00 on Tuesday.
-    fn accept(self, zone: &TimeZone, at: Timestamp) -> bool {
-        let instant = |date: jiff::civil::Date| Some(date.to_zoned(zone.clone()).ok()?.timestamp().as_second());
-        let Some(first) = instant(FUGIT_FIRST_WEEK) else {
-            return false;
-        };
-        let matches = |at: i64| ((at - first).div_euclid(7 * 86_400) + 1 + self.plus) % self.every == 0;
-        self.days >> to_local_time(zone, at).day() & 1 == 1
-            || matches(to_unix_seconds(at)) && instant(to_local_time(zone, at).date()).is_some_and(matches)
-    }
 }
 
 /// A search gives up after it has rejected this many candidate times in a row. That covers two hours of a schedule that runs every second.
@@ -123,17 +91,9 @@ impl SourceSchedule {
     }
 
     fn accepts(&self, after: Timestamp, at: Timestamp) -> bool {
-        match &self.search {
-            SearchBehavior::Fixed | SearchBehavior::SecondsAfterGap(_) | SearchBehavior::Trigger(_) => true,
-            SearchBehavior::SamePass => {
-                !is_repeated_local_time(&self.zone, at) || is_repeated_local_time(&self.zone, after)
-            }
-            SearchBehavior::LaterOnTheClock => to_local_time(&self.zone, at) > to_local_time(&self.zone, after),
-            SearchBehavior::OtherTimeOnTheClock { weeks } => {
-                to_local_time(&self.zone, at) != to_local_time(&self.zone, after)
-                    && weeks.is_none_or(|weeks| weeks.accept(&self.zone, at))
-            }
-        }
+        self.search != SearchBehavior::SamePass
+            || !is_repeated_local_time(&self.zone, at)
+            || is_repeated_local_time(&self.zone, after)
     }
 }
 
@@ -214,13 +174,6 @@ impl Expression {
             SearchBehavior::SamePass => {
                 "it is asked while the clock repeats its times, and finds those of the second pass"
             }
-            SearchBehavior::LaterOnTheClock => {
-                "it is asked while the clock repeats its times, and finds only later ones"
-            }
-            SearchBehavior::OtherTimeOnTheClock { weeks: None } => {
-                "it leaves out a run at the local time of the one before"
-            }
-            SearchBehavior::OtherTimeOnTheClock { .. } => "it mistakes the week of a Tuesday in summer time",
             SearchBehavior::SecondsAfterGap(_) => "it keeps the second of a time that the clock skips",
             SearchBehavior::Trigger(_) => "it loses runs when the clock is set forward",
         };

@@ -19,7 +19,6 @@ mod clock;
 mod compare;
 mod crontab;
 mod dialects;
-mod dkron;
 mod error;
 mod expression;
 mod fields;
@@ -27,14 +26,12 @@ mod kubernetes;
 mod log;
 mod origin;
 mod plan;
-mod quartz;
 mod shell;
 mod systemd;
 
 pub use compare::{Comparison, JobComparison, LogComparer};
 pub use crontab::{CrontabPlace, Original, OriginalLine, import_crontabs};
 pub use dialects::{Dialect, translate_expression};
-pub use dkron::import_dkron;
 pub use error::TranslationError;
 pub use expression::{Context, Expression};
 pub use kubernetes::{CronJobAction, import_kubernetes};
@@ -43,5 +40,4 @@ pub use origin::{
     unmark_line,
 };
 pub use plan::{File, IMPORT_LABEL, Job, TAKE_OVER_LABEL, is_from_machine};
-pub use quartz::import_quartz;
 pub use systemd::{Manager, import_systemd, is_unit_link, is_unit_subfolder, skip_taken_over_timers};

@@ -9,7 +9,7 @@ use crate::expression::{Context, Expression, collect_runs};
 use crate::origin::Origin;
 use crate::shell;
 use sched_core::Timestamp;
-use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
+use sched_core::schedule::{Jitter, Recurrence, Schedule, explain};
 use sched_core::task::validate::validate_task_spec;
 use sched_core::task::{Policy, PolicySpec, TaskSpec};
 use sched_proto::action::Action;
@@ -116,14 +116,12 @@ pub(crate) struct JobDraft {
     pub(crate) name: String,
     pub(crate) namespace: Option<String>,
     pub(crate) description: String,
-    pub(crate) owner: String,
     pub(crate) schedule: String,
     /// Whether the job's run times in the original scheduler depend on information that is not in the imported files.
     pub(crate) has_unknown_times: bool,
     pub(crate) may_be_idle: bool,
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
-    pub(crate) bounds: Bounds,
     pub(crate) differences: Vec<String>,
     pub(crate) left_out: Vec<String>,
 }
@@ -132,13 +130,6 @@ impl JobDraft {
     /// Sets a policy, using the syntax of a task document. An invalid value is added to `left_out` instead.
     pub(crate) fn set_policy(&mut self, name: &str, text: &str) {
         if self.policy.set(name, text).is_err() {
-            self.left_out.push(format!("{name}: {text}"));
-        }
-    }
-
-    /// Adds an item to a policy that is a list. An invalid item is added to `left_out` instead.
-    pub(crate) fn add_policy_item(&mut self, name: &str, text: &str) {
-        if self.policy.add(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
         }
     }
@@ -176,13 +167,6 @@ impl JobDraft {
             if !is_empty && !understood.contains(&name.as_str()) {
                 self.left_out.push(format!("{prefix}{name}"));
             }
-        }
-    }
-
-    /// Makes the task send a mail to `to` when a run fails.
-    pub(crate) fn mail_on_failure(&mut self, to: &str) {
-        if self.policy.add("notify", &format!("mailto:{to}")).is_err() {
-            self.left_out.push(format!("mail to {to:?}"));
         }
     }
 
@@ -238,36 +222,22 @@ impl JobDraft {
         if action.bytes.windows(3).any(|bytes| bytes == "\u{fffd}".as_bytes()) {
             return self.into_skipped_job("has bytes that are not UTF-8 in what it runs");
         }
-        let first = self.bounds.not_before.map(|first| first.plus_millis(-1));
-        let after = first.unwrap_or(context.now).max(context.now);
-        let (mut there, mut here) = (
-            expression.next_runs_in_source(after, PREVIEW_RUNS),
-            expression.next_runs_after_import(after, PREVIEW_RUNS),
-        );
-        let is_in_bounds = |at: &Timestamp| self.bounds.until.is_none_or(|until| *at <= until);
-        here.retain(is_in_bounds);
-        there.retain(|at| is_in_bounds(at) && !self.has_unknown_times);
-        let has_times = !matches!(expression.schedule, Schedule::Manual | Schedule::After { .. });
-        if here.is_empty() && has_times {
+        let here = expression.next_runs_after_import(context.now, PREVIEW_RUNS);
+        let there =
+            if self.has_unknown_times { Vec::new() } else { expression.next_runs_in_source(context.now, PREVIEW_RUNS) };
+        if here.is_empty() {
             return self.into_skipped_job("never runs again");
         }
         self.differences.splice(0..0, expression.differences(context.now));
-        if self.jitter_ms > 0 {
-            self.bounds.jitter = Some(Jitter { ms: self.jitter_ms, seed: 0 });
-        }
         let mut task = TaskSpec {
-            params: Default::default(),
             namespace: self.namespace(),
             name: Some(self.name.clone()),
             labels: BTreeMap::from([(IMPORT_LABEL.to_owned(), system.to_owned())]),
-            owner: self.owner.clone(),
             description: self.description.clone(),
-            schedule: expression.schedule,
-            action,
             policy: self.policy.clone(),
-            bounds: self.bounds.clone(),
-            zone: None,
+            ..TaskSpec::new(expression.schedule, action)
         };
+        task.bounds.jitter = (self.jitter_ms > 0).then_some(Jitter { ms: self.jitter_ms, seed: 0 });
         let validate =
             |task: &TaskSpec| validate_task_spec(task, &Policy::default()).and_then(|_| check_declarations(task));
         // If the task is invalid, retry with the full unit name: `123` is not a valid task name, but `123.timer` is. Do not do this for a

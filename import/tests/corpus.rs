@@ -38,7 +38,6 @@ impl Row {
         match self.system.as_str() {
             "debian-cron" => "debian",
             "robfig" => "kubernetes",
-            "php-cron-expression" => "php",
             same => same,
         }
         .parse()

@@ -19,8 +19,6 @@ fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
     let files: Vec<File> = files.iter().map(file).collect();
     let jobs = match files[0].path.rsplit('.').next() {
         Some("timer") => sched_import::import_systemd(&files, &context),
-        Some("json") => sched_import::import_dkron(&files, &context),
-        Some("xml") => sched_import::import_quartz(&files, &context),
         Some("yaml") => sched_import::import_kubernetes(&files, CronJobAction::Container, &context),
         _ => sched_import::import_crontabs(&files, Dialect::Debian, &context),
     };
@@ -127,13 +125,6 @@ fn variable_or_input_in_a_comment_is_not_part_of_the_description() {
 }
 
 #[test]
-fn class_of_quartz_cannot_be_the_queue_of_nodes() {
-    let job = "<job><name>a</name><job-class>sched.node</job-class></job>";
-    let file = format!("<job-scheduling-data><schedule>{job}</schedule></job-scheduling-data>");
-    assert_reported(&[("a.xml", &file)], "backups");
-}
-
-#[test]
 fn step_at_the_limit_of_its_type_is_refused() {
     let timer = format!("[Timer]\nOnCalendar=*:1/{}\n", u32::MAX);
     assert!(import(&[("a.timer", &timer), ("a.service", SERVICE)])[0].task.is_none());
@@ -212,50 +203,20 @@ fn anacrontab_becomes_tasks_that_catch_up() {
     assert_eq!(jobs[0].task.as_ref().and_then(|task| task.policy.get("missed")), Some("latest"));
 }
 
-const DKRON: &str = r#"[{"name": "a", "schedule": "@every 24h", "K1": false, "concurrency": "K2", "starts_at": "2040-01-01T00:00:00Z",
-    "executor": "shell", "executor_config": {"command": "a", "su": "backup:K3", "payload": "aGVsbG8=", "K4": "", "env": "K5"}},
-    {"name": "b", "schedule": "@daily", "executor": "http", "executor_config": {"url": "http://a/", "tlsNoVerifyPeer": "1", "headers": "x"}}]"#;
-const QUARTZ: &str = r#"<job-scheduling-data><K1/><schedule><K2/>
-    <job K3="a"><name>a</name><job-class>A</job-class><K4/><job-data-map><K5/></job-data-map></job>
-    <trigger><simple><job-name>a</job-name><calendar-name>b</calendar-name><misfire-instruction>K6</misfire-instruction>
-    <repeat-count>-1</repeat-count><repeat-interval>60000</repeat-interval></simple></trigger>
-    <trigger><cron><job-name>b</job-name></cron></trigger></schedule></job-scheduling-data>"#;
 const CRON_JOB: &str = "kind: CronJob\nK1: &a {image: a, K2: false}\nmetadata: {name: a, K3: a, labels: {K4: a}}\n\
     spec: {schedule: '@every 1h', K5: a, jobTemplate: {K6: a, spec: {K7: a, template: {K8: a, spec: {K9: a, containers: [\n  \
     {<<: *a, env: [{name: A, L1: a}], resources: {L2: a}}]}}}}}\n";
 
 #[test]
-fn quartz_trigger_without_repeats_runs_once() {
-    let once = "<start-time>2040-01-01T00:00:00Z</start-time><repeat-count>0";
-    let text = QUARTZ.replace("<repeat-count>-1", once).replace("60000", "0");
-    let job = import(&[("a.xml", text.as_str())]).remove(0);
-    assert!(job.task.is_some(), "{job:?}");
-    assert_eq!(job.here[0].to_string(), "2040-01-01T00:00:00.000Z");
-}
-
-#[test]
-fn unknown_fields_of_other_schedulers_are_reported() {
-    assert_reported(&[("a.json", DKRON)], "K1 K2 K3 K4 K5 redirects tlsNoVerifyPeer headers");
-    assert_reported(&[("a.xml", QUARTZ)], "K1 K2 K3 K4 K5 K6 calendar-name whose");
+fn unknown_fields_of_a_cron_job_are_reported() {
     assert_reported(&[("a.yaml", CRON_JOB)], "K1 K2 K3 K4 K5 K6 K7 K8 K9 L1 L2");
-}
-
-#[test]
-fn dkron_user_input_start_and_macros_are_carried_over() {
-    let jobs = import(&[("a.json", DKRON)]);
-    let action = command(&jobs[0]);
-    assert_eq!((action.user.as_deref(), &action.stdin[..]), (Some("backup"), &b"hello"[..]));
-    let first_runs: Vec<String> = jobs.iter().map(|job| job.here[0].to_string()).collect();
-    assert_eq!(first_runs, ["2040-01-01T00:00:00.000Z", "2027-03-28T00:00:00.000Z"]);
 }
 
 #[test]
 fn tasks_do_not_depend_on_the_time_of_the_import() {
     let with_status = |at: &str| format!("{CRON_JOB}status: {{lastScheduleTime: '{at}'}}");
     let (early, late) = (with_status("2027-01-01T00:10:00Z"), with_status("2027-02-03T04:10:00Z"));
-    for (path, first, second) in
-        [("a.json", DKRON, DKRON), ("a.xml", QUARTZ, QUARTZ), ("a.yaml", CRON_JOB, CRON_JOB), ("a.yaml", &early, &late)]
-    {
+    for (path, first, second) in [("a.yaml", CRON_JOB, CRON_JOB), ("a.yaml", &early, &late)] {
         let task = import(&[(path, first)]).remove(0).task;
         let later = import_at("2027-05-06T07:08:09Z", &[(path, second)]).remove(0).task;
         assert!(task.is_some() && task == later, "{task:?}\n{later:?}");
@@ -315,10 +276,11 @@ fn task_that_a_node_would_refuse_is_renamed_or_not_imported() {
     assert_eq!((numbered[0].name.as_str(), name), ("123.timer", Some("123.timer")));
 
     let delayed = format!("{TIMER}RandomizedDelaySec=5000y\n");
-    let unnamed = r#"[{"name":"","schedule":"@daily","executor":"shell","executor_config":{"command":"a"}}]"#;
-    for (files, field) in
-        [(&[("a.timer", delayed.as_str()), ("a.service", SERVICE)][..], "jitter"), (&[("a.json", unnamed)], "name")]
-    {
+    let digits = CRON_JOB.replace("{name: a,", "{name: '123',");
+    for (files, field) in [
+        (&[("a.timer", delayed.as_str()), ("a.service", SERVICE)][..], "jitter"),
+        (&[("a.yaml", digits.as_str())], "name"),
+    ] {
         assert_eq!(import(files)[0].task, None, "{field}");
         assert_reported(files, field);
     }

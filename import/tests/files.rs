@@ -2,10 +2,7 @@
 
 use sched_core::Timestamp;
 use sched_core::task::{Policy, TaskSpec, validate};
-use sched_import::{
-    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_dkron, import_kubernetes, import_quartz,
-    import_systemd,
-};
+use sched_import::{Context, CronJobAction, Dialect, File, Job, import_crontabs, import_kubernetes, import_systemd};
 use sched_proto::action::Action;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -147,14 +144,10 @@ fn timers_become_tasks() {
 }
 
 #[test]
-fn jobs_of_other_schedulers_become_tasks() {
+fn cron_jobs_of_kubernetes_become_tasks() {
     let context = context();
     for (name, carrier) in [("kubernetes", CronJobAction::Job), ("containers", CronJobAction::Container)] {
         let jobs = import_kubernetes(&read_fixture_files("kubernetes"), carrier, &context);
         check_golden(name, &jobs.expect("readable"));
     }
-    let jobs = import_dkron(&read_fixture_files("dkron"), &context).expect("readable");
-    check_golden("dkron", &jobs);
-    let jobs = import_quartz(&read_fixture_files("quartz"), &context).expect("readable");
-    check_golden("quartz", &jobs);
 }

@@ -2,8 +2,8 @@
 
 use sched_import::calendar::{self, EventEffect, Options};
 use sched_import::{
-    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_dkron, import_kubernetes, import_quartz,
-    import_systemd, translate_expression,
+    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_kubernetes, import_systemd,
+    translate_expression,
 };
 
 mod zones;
@@ -22,7 +22,7 @@ fn fuzz_expression() {
     let lines = include_str!("data/expressions.txt").lines().filter(|line| !line.starts_with('#'));
     let seeds: Vec<Vec<u8>> =
         lines.map(|line| line.split(" | ").take(2).collect::<Vec<_>>().join(" ").into_bytes()).collect();
-    let words = ["*", "L", "W", "#", "~", "/", "-", "..", "sun", "@every 1s", "CRON_TZ=", "%2", "+", "?", "2199"];
+    let words = ["*", "L", "W", "#", "~", "/", "-", "..", "sun", "@every 1s", "CRON_TZ=", "+", "?", "2199"];
     sched_fuzz::run("expression", &seeds, &words, |input| {
         let text = String::from_utf8_lossy(input);
         let (system, text) = text.split_once(' ').unwrap_or(("debian", &text));
@@ -41,7 +41,7 @@ fn fuzz_expression() {
 
 #[test]
 fn second_time_zone_is_rejected() {
-    for dialect in [Dialect::Cronie, Dialect::Kubernetes, Dialect::Dkron] {
+    for dialect in [Dialect::Cronie, Dialect::Kubernetes] {
         let is_read =
             |zones| translate_expression(dialect, &("CRON_TZ=UTC ".repeat(zones) + "@daily"), &context()).is_ok();
         assert_eq!([1, 2, 100_000].map(is_read), [true, false, false]);
@@ -51,22 +51,8 @@ fn second_time_zone_is_rejected() {
 /// The first line is the path, the rest the text of a file.
 #[test]
 fn fuzz_jobs() {
-    let words = [
-        "[Timer]\n",
-        "OnCalendar=",
-        "ExecStart=",
-        "%",
-        "\\",
-        "\"",
-        "&a ",
-        "*a",
-        "<!DOCTYPE",
-        "&#0;",
-        "@reboot",
-        "items:\n",
-        "{",
-        "[",
-    ];
+    let words =
+        ["[Timer]\n", "OnCalendar=", "ExecStart=", "%", "\\", "\"", "&a ", "*a", "@reboot", "items:\n", "{", "["];
     sched_fuzz::run("jobs", &[], &words, |input| {
         let text = String::from_utf8_lossy(input);
         let (path, text) = text.split_once('\n').unwrap_or(("crontab", &text));
@@ -85,8 +71,6 @@ fn fuzz_jobs() {
             Some("yml") => {
                 import_kubernetes(&files, CronJobAction::Container, &context).map_or_else(|error| error, said)
             }
-            Some("json") => import_dkron(&files, &context).map_or_else(|error| error, said),
-            Some("xml") => import_quartz(&files, &context).map_or_else(|error| error, said),
             Some("cronie") => import_crontabs(&files, Dialect::Cronie, &context).map_or_else(|error| error, said),
             _ => import_crontabs(&files, Dialect::Debian, &context).map_or_else(|error| error, said),
         }

@@ -82,10 +82,6 @@ pub(crate) enum SourceSystem {
     Systemd,
     /// Manifests of CronJobs
     Kubernetes,
-    /// Jobs as the API of Dkron prints them
-    Dkron,
-    /// Jobs and triggers in XML
-    Quartz,
 }
 
 /// See [`Import::carrier`].

@@ -10,7 +10,7 @@ use crate::{output, sources};
 use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
 use sched_core::ids::TaskRef;
-use sched_core::task::{PolicySpec, TaskSpec};
+use sched_core::task::TaskSpec;
 use sched_document::view::FieldDifference;
 use sched_document::{Document, name};
 use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, Job};
@@ -81,8 +81,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         let task = TaskRef::parse(name, document.text(name::NAMESPACE).unwrap_or(cluster.global.namespace()));
         let Some(stored) = cluster.find_task(&task).await?.as_ref().and_then(decode_task_spec) else { continue };
         // A cron job, a timer and a task that someone has written can all be called `backup`.
-        if stored.labels.get(IMPORT_LABEL) != Some(&value_name(args.system))
-            && jobs.iter().any(|job| job.name == name && job.origin.is_some())
+        if stored.labels.get(IMPORT_LABEL) != Some(&value_name(args.system)) && args.system != SourceSystem::Kubernetes
         {
             return Err(CliError::Failed(format!(
                 "task {name} is not from this import; rename it, or use -n. Nothing has changed"
@@ -191,8 +190,6 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context),
         SourceSystem::Systemd => sched_import::import_systemd(&files, &context),
         SourceSystem::Kubernetes => sched_import::import_kubernetes(&files, carrier, &context),
-        SourceSystem::Dkron => sched_import::import_dkron(&files, &context),
-        SourceSystem::Quartz => sched_import::import_quartz(&files, &context),
     };
     let mut jobs = imported.map_err(CliError::Usage)?;
     sched_import::skip_taken_over_timers(&mut jobs, &files);
@@ -210,13 +207,10 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         let what = format!("no job of {} in {} files", value_name(args.system), files.len());
         return Err(CliError::Usage(what));
     }
-    let required: Vec<String> = args.require.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    // A label from `--require` replaces the job's own required label with the same key.
-    let is_given = |label: &str| args.require.iter().any(|(key, _)| label.split('=').next() == Some(key.as_str()));
     for task in jobs.iter_mut().filter_map(|job| job.task.as_mut()) {
-        let kept = task.policy.pairs().filter(|(name, text)| *name != "require" || !is_given(text));
-        let pairs = kept.chain(required.iter().map(|label| ("require", label.as_str())));
-        task.policy = PolicySpec::parse(pairs).map_err(usage_error)?;
+        for (key, value) in &args.require {
+            task.policy.add("require", &format!("{key}={value}")).map_err(usage_error)?;
+        }
     }
     Ok(jobs)
 }

@@ -53,5 +53,5 @@ async fn comparison_refuses_what_is_no_log() {
     compare("", b"\xff\0\n").await.expect_failure(2, &["--compare: -: has no line of syslog"]);
     compare("--apply", b"").await.expect_failure(2, &["cannot be used with"]);
     assert_fails_without_cluster("import crontab - --compare -", 2, &["cannot have both"]).await;
-    assert_fails_without_cluster("import dkron x --compare -", 2, &["only for crontab and systemd"]).await;
+    assert_fails_without_cluster("import kubernetes x --compare -", 2, &["only for crontab and systemd"]).await;
 }

@@ -69,22 +69,19 @@ async fn import_refuses_empty_or_invalid_input() {
     import("", CRONTAB).await.expect_failure(2, &["whose crontab", "--user NAME"]);
     import("--as container", CRONTAB).await.expect_failure(2, &["--as", "only for kubernetes"]);
     assert_fails_without_cluster("import kubernetes /dev/zero", 2, &["neither a file nor a folder"]).await;
-    assert_fails_without_cluster("import quartz /absent", 2, &["/absent"]).await;
-    for system in ["kubernetes", "dkron", "quartz"] {
-        let ran = run_at("127.0.0.1:1", &format!("import {system} - --tz UTC"), b"{[<").await;
-        ran.expect_failure(2, &["-: "]);
-    }
+    assert_fails_without_cluster("import kubernetes /absent", 2, &["/absent"]).await;
+    run_at("127.0.0.1:1", "import kubernetes -", b"{[<").await.expect_failure(2, &["-: "]);
 }
 
 #[tokio::test]
 async fn next_explains_expressions_of_other_systems() {
     let next = async |more: &str| run_without_cluster(&format!("next --after 2027-01-01T00:00:00Z {more}")).await;
-    let json = next("--from quartz '0 0 12 ? * 2-6' --count 1 -o json").await.json();
+    let json = next("--from apscheduler '0 12 * * 0-4' --count 1 -o json").await.json();
     assert_eq!(json["schedule"], "cron 0 12 * * 1-5");
     assert_eq!((&json["there"], &json["differences"]), (&json["here"], &serde_json::json!([])));
     next("--from debian '5/15 * * * *'").await.expect_failure(2, &["is refused there"]);
     next("--from systemd 00:00:00.5").await.expect_failure(2, &["cannot be carried over"]);
-    next("--from quartz").await.expect_failure(2, &["EXPRESSION"]);
+    next("--from celery").await.expect_failure(2, &["EXPRESSION"]);
     next("--cron @daily @daily").await.expect_failure(2, &["cannot be used with"]);
 }
 

@@ -179,7 +179,7 @@ async fn failed_check_changes_neither_machine_nor_cluster() {
     refuses(&CRON.replace("web1", "web2"), 1, "no worker with host=web2").await;
     refuses(&format!("{CRON} Cargo.toml"), 2, "not a file that this machine runs").await;
     refuses(&format!("{CRON} --endpoint 127.0.0.1:1 --deadline 200ms"), 3, "127.0.0.1:1").await;
-    refuses("import dkron", 2, "only for crontab and systemd").await;
+    refuses("import kubernetes", 2, "only for crontab and systemd").await;
     machine.write(CRONTAB_PATH, &format!("{CRONTAB}@daily bob other\n"));
     refuses(CRON, 1, "bob").await;
     machine.write(CRONTAB_PATH, CRONTAB);

@@ -207,7 +207,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("next", "tz", "--cron @daily", "Mars/Olympus", ZONE),
     invalid_case("next", "dst", "--cron @daily", "maybe", "shift"),
     invalid_case("next", "after", "--cron @daily", "noon", INSTANT),
-    invalid_case("next", "from", "@daily", "anacron", "quartz"),
+    invalid_case("next", "from", "@daily", "anacron", "celery"),
     invalid_case("import", "from", "crontab x", "anacron", "busybox"),
     invalid_case("import", "as", "kubernetes x", "pod", "container"),
     invalid_case("import", "tz", "systemd Cargo.toml", "Mars/Olympus", ZONE),

@@ -1,4 +1,4 @@
-//! Cron dialect of the Go library robfig/cron, which Kubernetes and Dkron use.
+//! Cron dialect of the Go library robfig/cron, which Kubernetes uses.
 
 use crate::error::TranslationError;
 use crate::expression::{Context, Translation, non_cron_translation};
@@ -8,36 +8,22 @@ use sched_core::schedule::{
     to_unix_seconds,
 };
 
-/// Translates a cron expression. It has five fields, except that Dkron adds a leading field for the seconds.
-pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translation, TranslationError> {
+/// Translates a cron expression of five fields, or an interval.
+pub(super) fn translate(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     for prefix in ["CRON_TZ=", "TZ="] {
         if let Some(rest) = text.strip_prefix(prefix) {
             let (zone, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            let read = translate(rest.trim(), is_dkron, context)?;
+            let read = translate(rest.trim(), context)?;
             return Ok(Translation { zone: Some(zone.to_owned()), ..read });
         }
     }
     if let Some(every) = text.strip_prefix("@every ") {
         return translate_interval(every, context);
     }
-    if is_dkron {
-        match text.split_once(' ').unwrap_or((text, "")) {
-            ("@at", at) => {
-                let at = at.parse().map_err(|_| TranslationError::Refused(format!("{at:?} is not a time")))?;
-                return Ok(non_cron_translation(Schedule::At(at)));
-            }
-            ("@manually", "") => return Ok(non_cron_translation(Schedule::Manual)),
-            ("@minutely", "") => return translate("0 * * * * *", true, context),
-            _ => {}
-        }
-    }
-    let has_seconds = is_dkron && expand_cron_macro(text) == text;
-    let text = expand_cron_macro(text);
-    let (second, rest) = if has_seconds { text.split_once(' ').unwrap_or((text, "")) } else { ("0", text) };
-    let [minute, hour, day, month, weekday] = split_fields(rest)?;
+    let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
     // A field with a step, such as `*/2`, does not count as a wildcard when the day-of-month and weekday fields are combined.
     let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
-    let mut fields = Fields::parse([second, minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
+    let mut fields = Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
         unit.parse_field(text, NATIVE_SYNTAX)
     })?;
     fields.both = is_open(day) || is_open(weekday);
