@@ -9,8 +9,8 @@ mod name;
 
 pub use name::{Original, OriginalLine};
 
-use crate::dialects::Dialect;
-use crate::expression::{Context, Expression};
+use crate::dialects::{Dialect, translate_expression};
+use crate::expression::Context;
 use crate::origin::Origin;
 use crate::plan::{File, Job, JobDraft, check_names, short_hash};
 use crate::shell;
@@ -326,8 +326,7 @@ impl<'a> Crontab<'a> {
             );
         }
         let zone = of_cronie("CRON_TZ").map(|zone| format!("CRON_TZ={zone} ")).unwrap_or_default();
-        let part = self.dialect.read(&format!("{zone}{}", line.schedule), self.context);
-        let expression = part.and_then(|part| Expression::new(vec![part], self.context));
+        let expression = translate_expression(self.dialect, &format!("{zone}{}", line.schedule), self.context);
         let mut action = convert_command(&command, user, self.environment(line, &mut draft), &mut draft);
         action.stdin = stdin.into();
         action.like_cron = quiet.is_none();

@@ -10,7 +10,7 @@ pub(crate) mod systemd;
 mod unix;
 
 use crate::error::TranslationError;
-use crate::expression::{Context, Expression, Translation};
+use crate::expression::{Context, Expression};
 
 /// A scheduler or library whose schedule expressions the importer can parse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, strum::EnumString, strum::VariantNames)]
@@ -45,28 +45,6 @@ pub enum Dialect {
 impl Dialect {
     /// The names of all dialects on the command line.
     pub const NAMES: &[&str] = <Self as strum::VariantNames>::VARIANTS;
-
-    /// Parses an expression by the rules of this dialect.
-    pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
-        let text = text.trim();
-        // Allow only one time zone prefix. This also limits recursion, because the parsers call themselves on the text after a prefix.
-        if text.matches("TZ=").count() > 1 {
-            return Err(TranslationError::Refused("it has more than one time zone".to_owned()));
-        }
-        match self {
-            Dialect::Debian | Dialect::Cronie => unix::translate_vixie(text, self == Dialect::Debian),
-            Dialect::Busybox => unix::translate_busybox(text),
-            Dialect::Systemd => systemd::translate_on_calendar(text, context),
-            Dialect::Kubernetes => robfig::translate(text, context),
-            Dialect::Apscheduler => python::translate_apscheduler(text),
-            Dialect::Celery => python::translate_celery(text),
-            Dialect::Croniter => python::translate_croniter(text),
-            Dialect::CronParser => javascript::translate_cron_parser(text),
-            Dialect::NpmCron => javascript::translate_npm_cron(text, context),
-            Dialect::Croner => javascript::translate_croner(text),
-            Dialect::NodeCron => javascript::translate_node_cron(text, context),
-        }
-    }
 }
 
 fn unknown_dialect_message(text: &str) -> String {
@@ -82,5 +60,23 @@ pub fn translate_expression(
     text: &str,
     context: &Context<'_>,
 ) -> Result<Expression, TranslationError> {
-    Expression::new(vec![dialect.read(text, context)?], context)
+    let text = text.trim();
+    // Allow only one time zone prefix. This also limits recursion, because the parsers call themselves on the text after a prefix.
+    if text.matches("TZ=").count() > 1 {
+        return Err(TranslationError::Refused("it has more than one time zone".to_owned()));
+    }
+    let translation = match dialect {
+        Dialect::Debian | Dialect::Cronie => unix::translate_vixie(text, dialect == Dialect::Debian),
+        Dialect::Busybox => unix::translate_busybox(text),
+        Dialect::Systemd => systemd::translate_on_calendar(text, context),
+        Dialect::Kubernetes => return robfig::translate(text, context),
+        Dialect::Apscheduler => python::translate_apscheduler(text),
+        Dialect::Celery => python::translate_celery(text),
+        Dialect::Croniter => python::translate_croniter(text),
+        Dialect::CronParser => javascript::translate_cron_parser(text),
+        Dialect::NpmCron => javascript::translate_npm_cron(text, context),
+        Dialect::Croner => javascript::translate_croner(text),
+        Dialect::NodeCron => javascript::translate_node_cron(text, context),
+    };
+    Expression::new(&[translation?], context)
 }

@@ -26,20 +26,12 @@ pub struct Context<'a> {
 
 /// The result of parsing an expression by the rules of its dialect.
 pub(crate) struct Translation {
-    pub(crate) form: ScheduleForm,
+    pub(crate) cron: NativeCron,
+    /// The policies for times that a clock change skips or repeats.
+    pub(crate) clock: (SkippedTimePolicy, RepeatedTimePolicy),
     /// The zone that the expression names, if any.
     pub(crate) zone: Option<String>,
     pub(crate) search: SearchBehavior,
-    /// The importer imitates how the source system searches for the next run. These cron expressions supply the candidate times for that
-    /// search. If the list is empty, the candidates come from `form`.
-    pub(crate) pool: Vec<NativeCron>,
-}
-
-pub(crate) enum ScheduleForm {
-    /// Cron expressions, with their policies for clock changes.
-    Cron(Vec<NativeCron>, (SkippedTimePolicy, RepeatedTimePolicy)),
-    /// A schedule that is not a cron expression.
-    Other(Schedule),
 }
 
 /// Describes how the original scheduler searches for a job's next run. In some schedulers, the runs that are found depend on when the
@@ -60,16 +52,48 @@ pub(crate) enum SearchBehavior {
 /// A search gives up after it has rejected this many candidate times in a row. That covers two hours of a schedule that runs every second.
 const SKIPPED_RUNS_MAX: usize = 2 * 3600;
 
-/// A schedule, evaluated by the rules of the system that it is imported from.
-struct SourceSchedule {
+/// A schedule of another system.
+pub struct Expression {
+    /// The equivalent native schedule.
+    pub schedule: Schedule,
+    /// The schedule in words.
+    pub words: String,
+    here: Recurrence,
+    /// The run times from which the original scheduler picks the next run.
+    candidates: Recurrence,
     search: SearchBehavior,
     zone: TimeZone,
-    /// The candidate run times from which the original scheduler picks the next run.
-    runs: Recurrence,
 }
 
-impl SourceSchedule {
-    fn next_after(&self, after: Timestamp) -> Option<Timestamp> {
+impl Expression {
+    /// Compiles cron expressions of one dialect into a schedule that runs whenever any of them does.
+    pub(crate) fn new(parts: &[Translation], context: &Context<'_>) -> Result<Self, TranslationError> {
+        let first = parts.first().ok_or(TranslationError::Never)?;
+        let zone = first.zone.as_deref().unwrap_or(context.zone);
+        if parts.iter().any(|part| part.zone.as_deref().unwrap_or(context.zone) != zone) {
+            return Err(TranslationError::Unsupported("its schedules are in different time zones".to_owned()));
+        }
+        let written = Vec::from_iter(parts.iter().map(|part| part.cron.clone()));
+        let mut expression =
+            Self::from_schedule(cron_schedule(&written, zone, first.clock), &Context { zone, ..*context })?;
+        expression.search = first.search.clone();
+        if first.search == SearchBehavior::SamePass {
+            let both_passes = cron_schedule(&written, zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both));
+            expression.candidates =
+                Recurrence::compile(&both_passes, "", context.zones).map_err(to_translation_error)?;
+        }
+        Ok(expression)
+    }
+
+    /// Compiles a schedule that has the same run times in both systems.
+    pub(crate) fn from_schedule(schedule: Schedule, context: &Context<'_>) -> Result<Self, TranslationError> {
+        let here = Recurrence::compile(&schedule, "", context.zones).map_err(to_translation_error)?;
+        let words = explain(&schedule, "", context.zones).map_err(to_translation_error)?;
+        let zone = context.zones.zone(context.zone).unwrap_or(TimeZone::UTC);
+        Ok(Self { schedule, words, candidates: here.clone(), here, search: SearchBehavior::Fixed, zone })
+    }
+
+    fn next_in_source(&self, after: Timestamp) -> Option<Timestamp> {
         if let SearchBehavior::Trigger(trigger) = &self.search {
             return trigger.next_after(&self.zone, after);
         }
@@ -79,78 +103,18 @@ impl SourceSchedule {
         };
         let mut at = after.plus_millis(-delay * 1000);
         for _ in 0..SKIPPED_RUNS_MAX {
-            at = self.runs.next_after(at).at()?;
+            at = self.candidates.next_after(at).at()?;
             let is_moved = delay != 0
                 && clock::next_forward_clock_change(&self.zone, at).is_some_and(|gap| gap.at == to_unix_seconds(at));
             let starts = if is_moved { at.plus_millis(delay * 1000) } else { at };
-            if starts > after && self.accepts(after, at) {
+            let is_overlooked = self.search == SearchBehavior::SamePass
+                && is_repeated_local_time(&self.zone, at)
+                && !is_repeated_local_time(&self.zone, after);
+            if starts > after && !is_overlooked {
                 return Some(starts);
             }
         }
         None
-    }
-
-    fn accepts(&self, after: Timestamp, at: Timestamp) -> bool {
-        self.search != SearchBehavior::SamePass
-            || !is_repeated_local_time(&self.zone, at)
-            || is_repeated_local_time(&self.zone, after)
-    }
-}
-
-/// A schedule of another system.
-pub struct Expression {
-    /// The equivalent native schedule.
-    pub schedule: Schedule,
-    /// The schedule in words.
-    pub words: String,
-    here: Recurrence,
-    there: Vec<SourceSchedule>,
-}
-
-impl Expression {
-    /// Compiles several schedules into one, which runs whenever any of them does.
-    pub(crate) fn new(parts: Vec<Translation>, context: &Context<'_>) -> Result<Self, TranslationError> {
-        let name = |part: &Translation| part.zone.clone().unwrap_or_else(|| context.zone.to_owned());
-        let zone = parts.first().map_or_else(|| context.zone.to_owned(), name);
-        if parts.iter().any(|part| name(part) != zone) {
-            return Err(TranslationError::Unsupported("its schedules are in different time zones".to_owned()));
-        }
-        let mut written = Vec::new();
-        let mut clock = None;
-        let mut other = None;
-        for part in &parts {
-            match &part.form {
-                ScheduleForm::Cron(more, treats) => {
-                    written.extend(more.iter().cloned());
-                    clock = Some(*treats);
-                }
-                ScheduleForm::Other(schedule) => other = Some(schedule.clone()),
-            }
-        }
-        let schedule = match (other, clock) {
-            (Some(schedule), None) if parts.len() == 1 => schedule,
-            (None, Some(clock)) => cron_schedule(&written, &zone, clock),
-            _ => {
-                let what = "its schedules are of different kinds, which a task cannot have together";
-                return Err(TranslationError::Unsupported(what.to_owned()));
-            }
-        };
-        let here = compile_schedule(&schedule, context.zones)?;
-        let words =
-            explain(&schedule, "", context.zones).map_err(|error| TranslationError::Unsupported(error.to_string()))?;
-        let time_zone = context.zones.zone(&zone);
-        let there = parts.into_iter().map(|part| {
-            let runs = match &part.form {
-                _ if !part.pool.is_empty() => {
-                    cron_schedule(&part.pool, &zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
-                }
-                ScheduleForm::Cron(written, clock) => cron_schedule(written, &zone, *clock),
-                ScheduleForm::Other(schedule) => schedule.clone(),
-            };
-            let runs = compile_schedule(&runs, context.zones)?;
-            Ok(SourceSchedule { search: part.search, zone: time_zone.clone().unwrap_or(TimeZone::UTC), runs })
-        });
-        Ok(Self { there: there.collect::<Result<_, _>>()?, schedule, words, here })
     }
 
     /// Returns the next run times after `after`, as this scheduler computes them for the imported task.
@@ -160,24 +124,21 @@ impl Expression {
 
     /// Returns the next run times after `after`, as the original scheduler would compute them.
     pub fn next_runs_in_source(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
-        collect_runs(after, most, |after| self.there.iter().filter_map(|there| there.next_after(after)).min())
+        collect_runs(after, most, |after| self.next_in_source(after))
     }
 
     /// Compares the run times in both systems, starting at `now` and at each of the next clock changes. Each returned line describes runs
     /// that happen in only one of the two systems.
     pub fn differences(&self, now: Timestamp) -> Vec<String> {
-        let Some(there) = self.there.iter().find(|there| there.search != SearchBehavior::Fixed) else {
-            return Vec::new();
-        };
-        let why = match there.search {
-            SearchBehavior::Fixed => "",
+        let why = match self.search {
+            SearchBehavior::Fixed => return Vec::new(),
             SearchBehavior::SamePass => {
                 "it is asked while the clock repeats its times, and finds those of the second pass"
             }
             SearchBehavior::SecondsAfterGap(_) => "it keeps the second of a time that the clock skips",
             SearchBehavior::Trigger(_) => "it loses runs when the clock is set forward",
         };
-        let changes = clock::next_offset_changes(&there.zone, now).into_iter().take(COMPARED_CLOCK_CHANGES_MAX);
+        let changes = clock::next_offset_changes(&self.zone, now).into_iter().take(COMPARED_CLOCK_CHANGES_MAX);
         let starts = changes.map(|change| from_unix_seconds(change.at - 1));
         let mut told: Vec<String> = Vec::new();
         for start in std::iter::once(now).chain(starts) {
@@ -225,22 +186,11 @@ pub(crate) fn collect_runs(
     std::iter::successors(next(after), |at| next(*at)).take(most).collect()
 }
 
-fn compile_schedule(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, TranslationError> {
-    Recurrence::compile(schedule, "", zones).map_err(|error| match error {
+fn to_translation_error(error: ScheduleError) -> TranslationError {
+    match error {
         ScheduleError::Impossible { .. } => TranslationError::Never,
         error => TranslationError::Unsupported(error.to_string()),
-    })
-}
-
-impl From<ScheduleForm> for Translation {
-    fn from(form: ScheduleForm) -> Self {
-        Self { form, zone: None, search: SearchBehavior::Fixed, pool: Vec::new() }
     }
-}
-
-/// Returns the translation of a schedule that is not a cron expression.
-pub(crate) fn non_cron_translation(schedule: Schedule) -> Translation {
-    ScheduleForm::Other(schedule).into()
 }
 
 impl Fields {
@@ -249,6 +199,6 @@ impl Fields {
         &self,
         clock: (SkippedTimePolicy, RepeatedTimePolicy),
     ) -> Result<Translation, TranslationError> {
-        Ok(ScheduleForm::Cron(vec![self.to_native_cron()?], clock).into())
+        Ok(Translation { cron: self.to_native_cron()?, clock, zone: None, search: SearchBehavior::Fixed })
     }
 }

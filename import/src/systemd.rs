@@ -6,8 +6,7 @@ mod service;
 mod unit;
 
 use crate::dialects::systemd;
-use crate::error::TranslationError;
-use crate::expression::{Context, Expression, non_cron_translation};
+use crate::expression::{Context, Expression};
 use crate::origin::{Origin, TAKE_OVER_DROP_IN};
 use crate::plan::{File, Job, JobDraft, check_names};
 use sched_core::schedule::Schedule;
@@ -135,7 +134,7 @@ fn translate_triggers(
     let interval = triggers.iter().find(|(name, _)| name.starts_with("OnUnit") && calendars.is_empty());
     let others = triggers.iter().filter(|trigger| trigger.0 != "OnCalendar" && Some(*trigger) != interval);
     draft.left_out.extend(others.map(|(name, text)| format!("{name}={text}")));
-    let parts = if let Some((name, text)) = interval {
+    let expression = if let Some((name, text)) = interval {
         draft.schedule = format!("{name}={text}");
         if triggers.iter().all(|(name, _)| name.starts_with("OnUnit")) {
             draft.may_be_idle = true;
@@ -144,17 +143,15 @@ fn translate_triggers(
             );
         }
         draft.report_moved_interval(if *name == "OnUnitActiveSec" { "its last start" } else { "its last end" });
-        Ok(vec![non_cron_translation(Schedule::Every {
-            every_ms: parse_time_span(text).ok_or_else(|| format!("{name}={text} is not valid there"))?,
-            anchor: sched_core::Timestamp::EPOCH,
-        })])
+        let every_ms = parse_time_span(text).ok_or_else(|| format!("{name}={text} is not valid there"))?;
+        Expression::from_schedule(Schedule::Every { every_ms, anchor: sched_core::Timestamp::EPOCH }, context)
     } else if calendars.is_empty() {
         return Err("starts only after an event, such as the start of the machine; keep it where it is".to_owned());
     } else {
         let parts = calendars.iter().map(|text| systemd::translate_on_calendar(text, context));
-        parts.collect::<Result<_, TranslationError>>()
+        parts.collect::<Result<Vec<_>, _>>().and_then(|parts| Expression::new(&parts, context))
     };
-    parts.and_then(|parts| Expression::new(parts, context)).map_err(|problem| problem.to_string())
+    expression.map_err(|problem| problem.to_string())
 }
 
 /// Skips timers that an earlier import has already replaced with a task. Such a timer still looks enabled, and importing it as a second

@@ -3,7 +3,7 @@
 use super::command::{Variables, convert_command, convert_random_delay, split_words};
 use crate::dialects::{Dialect, translate_expression};
 use crate::error::TranslationError;
-use crate::expression::{Context, Expression, non_cron_translation};
+use crate::expression::{Context, Expression};
 use crate::plan::{File, Job, JobDraft};
 use sched_core::Timestamp;
 use sched_core::schedule::Schedule;
@@ -86,7 +86,7 @@ fn translate_period(period: &str, minute: u32, context: &Context<'_>) -> Result<
                 every_ms: u64::from(period.parse::<u16>().map_err(rejected)?) * u64::from(DAY_MINUTES) * 60_000,
                 anchor: Timestamp::from_millis(utc_minute * 60_000),
             };
-            return Expression::new(vec![non_cron_translation(schedule)], context);
+            return Expression::from_schedule(schedule, context);
         }
     };
     translate_expression(Dialect::Debian, &format!("{} {} {days}", minute % 60, minute / 60), context)

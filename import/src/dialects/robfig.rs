@@ -1,7 +1,7 @@
 //! Cron dialect of the Go library robfig/cron, which Kubernetes uses.
 
 use crate::error::TranslationError;
-use crate::expression::{Context, Translation, non_cron_translation};
+use crate::expression::{Context, Expression};
 use crate::fields::{Fields, NATIVE_SYNTAX, WEEKDAY, split_fields};
 use sched_core::schedule::{
     RepeatedTimePolicy, Schedule, SkippedTimePolicy, expand_cron_macro, from_unix_seconds, parse_duration,
@@ -9,12 +9,11 @@ use sched_core::schedule::{
 };
 
 /// Translates a cron expression of five fields, or an interval.
-pub(super) fn translate(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
+pub(super) fn translate(text: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     for prefix in ["CRON_TZ=", "TZ="] {
         if let Some(rest) = text.strip_prefix(prefix) {
             let (zone, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            let read = translate(rest.trim(), context)?;
-            return Ok(Translation { zone: Some(zone.to_owned()), ..read });
+            return translate(rest.trim(), &Context { zone, ..*context });
         }
     }
     if let Some(every) = text.strip_prefix("@every ") {
@@ -27,15 +26,18 @@ pub(super) fn translate(text: &str, context: &Context<'_>) -> Result<Translation
         unit.parse_field(text, NATIVE_SYNTAX)
     })?;
     fields.both = is_open(day) || is_open(weekday);
-    fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
+    Expression::new(&[fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))?], context)
 }
 
 /// Translates the duration after `@every`, rounded down to whole seconds. The original scheduler counts the interval from its last run. The
 /// translated schedule counts it from now.
-fn translate_interval(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
+fn translate_interval(text: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     let every_ms = match parse_duration(text) {
         Ok(ms) if !text.contains(['d', 'w', 'P', 'p']) => (ms / 1000).max(1) * 1000,
         _ => return Err(TranslationError::Refused(format!("{text:?} is not a duration there"))),
     };
-    Ok(non_cron_translation(Schedule::Every { every_ms, anchor: from_unix_seconds(to_unix_seconds(context.now)) }))
+    Expression::from_schedule(
+        Schedule::Every { every_ms, anchor: from_unix_seconds(to_unix_seconds(context.now)) },
+        context,
+    )
 }

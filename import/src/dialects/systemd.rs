@@ -1,7 +1,7 @@
 //! Translates the `OnCalendar` expressions of systemd timers. systemd calls these expressions "calendar events".
 
 use crate::error::TranslationError;
-use crate::expression::{Context, ScheduleForm, SearchBehavior, Translation};
+use crate::expression::{Context, SearchBehavior, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, SECOND, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY,
     WEEKDAY_NAMES,
@@ -70,13 +70,8 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
             weekdays,
         )
     };
-    let written = simplify_last_weekday(fields).to_native_cron()?;
-    Ok(Translation {
-        zone,
-        search: SearchBehavior::SamePass,
-        pool: vec![written.clone()],
-        form: ScheduleForm::Cron(vec![written], (SkippedTimePolicy::Skip, RepeatedTimePolicy::First)),
-    })
+    let read = simplify_last_weekday(fields).to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::First))?;
+    Ok(Translation { zone, search: SearchBehavior::SamePass, ..read })
 }
 
 /// Rewrites "a Friday in the last seven days of the month" as `5L`, and likewise for other weekdays.

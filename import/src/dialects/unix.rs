@@ -1,7 +1,7 @@
 //! Cron dialects of the Unix implementations: Debian's cron, cronie and BusyBox.
 
 use crate::error::TranslationError;
-use crate::expression::{ScheduleForm, Translation};
+use crate::expression::Translation;
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
     WEEKDAY_SUNDAY_0_OR_7, split_fields,
@@ -15,11 +15,8 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
         && !is_debian
     {
         let read = translate_vixie(rest.trim(), false)?;
-        let ScheduleForm::Cron(written, _) = read.form else {
-            return Ok(read);
-        };
         return Ok(Translation {
-            form: ScheduleForm::Cron(written, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)),
+            clock: (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
             zone: Some(zone.to_owned()),
             ..read
         });
