@@ -275,20 +275,6 @@ impl Fields {
         })
     }
 
-    /// Builds the fields for a five-field cron expression, which specifies neither seconds nor years.
-    pub(crate) fn from_five_fields(minutes: Field, hours: Field, days: Field, months: Field, weekdays: Field) -> Self {
-        Self {
-            seconds: SECOND.field_from_bits("0", 1),
-            minutes,
-            hours,
-            days,
-            months,
-            weekdays,
-            years: None,
-            both: true,
-        }
-    }
-
     /// Formats the fields as a cron expression in our own syntax.
     ///
     /// # Errors

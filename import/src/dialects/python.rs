@@ -4,8 +4,8 @@ use crate::apscheduler::Trigger;
 use crate::error::TranslationError;
 use crate::expression::{SearchBehavior, Translation};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, STAR_ONLY_SYNTAX, StepWithoutEndRule,
-    SyntaxRules, WEEKDAY, WEEKDAY_NAMES, WEEKDAY_SUNDAY_0_OR_7, is_wildcard, leading_names, split_fields,
+    Field, FieldSpec, Fields, HOUR, MONTH_DAY, ReversedRange, STAR_ONLY_SYNTAX, StepWithoutEndRule, SyntaxRules,
+    WEEKDAY, WEEKDAY_NAMES, WEEKDAY_SUNDAY_0_OR_7, is_wildcard, leading_names, split_fields,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, range_bits};
 
@@ -14,21 +14,14 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
     let [minute, hour, day, month, weekday] = split_fields(text)?;
     // Monday is 0.
     let monday = FieldSpec { names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY };
-    let field = |unit: &FieldSpec, text: &str| unit.parse_list(text, parse_apscheduler_list_item);
+    let mut fields = Fields::parse(["0", minute, hour, day, month, weekday], &monday, |unit, text| {
+        unit.parse_list(text, parse_apscheduler_list_item)
+    })?;
     let last_day = day.split(',').any(|item| item.eq_ignore_ascii_case("last"));
-    let days: Vec<&str> = day.split(',').filter(|item| !item.eq_ignore_ascii_case("last")).collect();
-    let mut days = match &days[..] {
-        [] => Field::default(),
-        some => field(&MONTH_DAY, &some.join(","))?,
-    };
-    if last_day {
-        days.add(Field::from_special_forms("L"));
-    }
-    let from_monday = field(&monday, weekday)?.numbers;
+    fields.days.special.extend(last_day.then(|| "L".to_owned()));
+    let from_monday = fields.weekdays.numbers;
     let names = if weekday.contains(|c: char| c.is_ascii_digit()) { "" } else { weekday };
-    let weekdays = WEEKDAY.field_from_bits(names, (from_monday << 1 | from_monday >> 6) & WEEKDAY.wildcard_bits());
-    let fields =
-        Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays);
+    fields.weekdays = WEEKDAY.field_from_bits(names, (from_monday << 1 | from_monday >> 6) & WEEKDAY.wildcard_bits());
     let trigger = Box::new(Trigger { fields: fields.clone(), last_day });
     Ok(Translation {
         search: SearchBehavior::Trigger(trigger),
@@ -39,6 +32,10 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
 /// Parses one list item as APScheduler does. Text after a range of names is ignored, and a step must not be larger than its range.
 fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+    // The last day of the month has no fixed number.
+    if *unit == MONTH_DAY && item.eq_ignore_ascii_case("last") {
+        return Ok(0);
+    }
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
         return unit.parse_item(leading_names(item).trim_end_matches('-'), STAR_ONLY_SYNTAX);
@@ -59,26 +56,24 @@ fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, Tran
 pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationError> {
     const SYNTAX_RULES: SyntaxRules =
         SyntaxRules { open: "*", start: StepWithoutEndRule::Rejected, reversed: ReversedRange::Round };
-    let mut fields = Fields::from_five_fields(
-        MINUTE.wildcard(),
-        HOUR.wildcard(),
-        MONTH_DAY.wildcard(),
-        MONTH.wildcard(),
-        WEEKDAY.wildcard(),
-    );
+    let [mut minute, mut hour, mut day, mut month, mut weekday] = ["*"; 5];
     let inner = text.strip_prefix("crontab(").and_then(|rest| rest.strip_suffix(')'));
     for (name, value) in parse_keyword_arguments(inner.unwrap_or(text))? {
         match name {
-            "minute" => fields.minutes = MINUTE.parse_field(value, SYNTAX_RULES)?,
-            "hour" => fields.hours = HOUR.parse_field(value, SYNTAX_RULES)?,
-            "day_of_month" => fields.days = MONTH_DAY.parse_field(value, SYNTAX_RULES)?,
-            "month_of_year" => fields.months = MONTH.parse_field(value, SYNTAX_RULES)?,
-            "day_of_week" => fields.weekdays = WEEKDAY.parse_field(&abbreviate_weekdays(value), SYNTAX_RULES)?,
+            "minute" => minute = value,
+            "hour" => hour = value,
+            "day_of_month" => day = value,
+            "month_of_year" => month = value,
+            "day_of_week" => weekday = value,
             _ => {
                 return Err(TranslationError::Refused(format!("{name:?} is not an argument of crontab() there")));
             }
         }
     }
+    let weekday = abbreviate_weekdays(weekday);
+    let fields = Fields::parse(["0", minute, hour, day, month, &weekday], &WEEKDAY, |unit, text| {
+        unit.parse_field(text, SYNTAX_RULES)
+    })?;
     fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::First))
 }
 

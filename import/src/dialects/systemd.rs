@@ -2,10 +2,7 @@
 
 use crate::error::TranslationError;
 use crate::expression::{Context, SearchBehavior, Translation};
-use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, SECOND, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY,
-    WEEKDAY_NAMES,
-};
+use crate::fields::{Field, FieldSpec, Fields, MONTH_DAY, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY, WEEKDAY_NAMES};
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 /// Expands a shorthand such as `daily`, as systemd's calendarspec.c does. The misspelling `anually` is intended, because systemd still
@@ -59,17 +56,12 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
         let what = "fractions of a second have no counterpart here";
         return Err(TranslationError::Unsupported(what.to_owned()));
     }
-    let fields = Fields {
-        seconds: parse_component(&SECOND, second)?,
-        years: translate_years(year)?,
-        ..Fields::from_five_fields(
-            parse_component(&MINUTE, minute)?,
-            parse_component(&HOUR, hour)?,
-            if is_back { parse_days_from_month_end(day)? } else { parse_component(&MONTH_DAY, day)? },
-            parse_component(&MONTH, month)?,
-            weekdays,
-        )
-    };
+    let mut fields = Fields::parse([second, minute, hour, day, month, ""], &WEEKDAY, |unit, text| match *unit {
+        WEEKDAY => Ok(weekdays.clone()),
+        MONTH_DAY if is_back => parse_days_from_month_end(text),
+        _ => parse_component(unit, text),
+    })?;
+    fields.years = translate_years(year)?;
     let read = simplify_last_weekday(fields).to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::First))?;
     Ok(Translation { zone, search: SearchBehavior::SamePass, ..read })
 }

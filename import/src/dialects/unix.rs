@@ -3,7 +3,7 @@
 use crate::error::TranslationError;
 use crate::expression::Translation;
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
+    Field, FieldSpec, Fields, MONTH_DAY, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
     WEEKDAY_SUNDAY_0_OR_7, split_fields,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro};
@@ -60,14 +60,13 @@ pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationEr
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
     // BusyBox counts days from 0, which shifts steps such as `*/2`. Day 0 itself never matches.
     let days = FieldSpec { least: 0, ..MONTH_DAY };
-    let field = |unit: &FieldSpec, text: &str| unit.parse_list(text, parse_busybox_list_item);
-    let mut days = field(&days, day)?;
-    days.numbers &= MONTH_DAY.wildcard_bits();
-    let weekdays = field(&WEEKDAY, weekday)?;
-    let fields = Fields {
-        both: days.numbers == MONTH_DAY.wildcard_bits() || weekdays.numbers == WEEKDAY.wildcard_bits(),
-        ..Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays)
-    };
+    let mut fields = Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
+        let unit = if *unit == MONTH_DAY { &days } else { unit };
+        unit.parse_list(text, parse_busybox_list_item)
+    })?;
+    fields.days.numbers &= MONTH_DAY.wildcard_bits();
+    fields.both =
+        fields.days.numbers == MONTH_DAY.wildcard_bits() || fields.weekdays.numbers == WEEKDAY.wildcard_bits();
     fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
 }
 
