@@ -12,7 +12,7 @@ pub use name::{Original, OriginalLine};
 use crate::dialects::{Dialect, translate_expression};
 use crate::expression::Context;
 use crate::origin::Origin;
-use crate::plan::{File, Job, JobDraft, check_names, short_hash};
+use crate::plan::{File, Job, check_names, short_hash};
 use crate::shell;
 use command::{Variables, convert_command, convert_random_delay, split_words};
 use sched_proto::action::Action;
@@ -268,14 +268,13 @@ impl<'a> Crontab<'a> {
     }
 
     fn convert_line(&self, line: &Line<'a>, name: String) -> Job {
-        let mut draft = JobDraft {
+        let mut draft = Job {
             source: format!("{}:{}", self.file.path, line.number),
             name,
-            schedule: line.schedule.clone(),
             description: line.description.clone(),
             differences: self.differences.clone(),
             may_be_idle: !self.differences.is_empty(),
-            ..JobDraft::default()
+            ..Job::default()
         };
         let (user, text) = self.split_user(line);
         // With cronie's option `-n`, only the exit code decides what is news, as for any other task.
@@ -307,7 +306,7 @@ impl<'a> Crontab<'a> {
         if self.dialect == Dialect::Debian && text.len() > DEBIAN_COMMAND_BYTES_MAX {
             return draft.into_invalid_job(format!("has a command of more than {DEBIAN_COMMAND_BYTES_MAX} bytes"));
         }
-        if draft.schedule == "@reboot" {
+        if line.schedule == "@reboot" {
             return draft.into_skipped_job("starts when the machine does; keep it where it is");
         }
         // Choose policies that match cron's behaviour. Cron never catches up on missed runs. It lets runs overlap, except in BusyBox, which
@@ -335,7 +334,7 @@ impl<'a> Crontab<'a> {
     }
 
     /// Returns the environment variables that cron sets for a job.
-    fn environment(&self, line: &Line<'_>, draft: &mut JobDraft) -> Variables {
+    fn environment(&self, line: &Line<'_>, draft: &mut Job) -> Variables {
         let mut env = Variables::clone(&line.variables);
         env.retain(|name, _| {
             let is_set = match self.dialect {

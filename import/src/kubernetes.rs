@@ -7,7 +7,7 @@ mod container;
 
 use crate::dialects::{Dialect, translate_expression};
 use crate::expression::Context;
-use crate::plan::{File, Job, JobDraft, check_names};
+use crate::plan::{File, Job, check_names};
 use container::parse_flag;
 use sched_core::Timestamp;
 use sched_core::schedule::parse_duration;
@@ -97,13 +97,12 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
 fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context: &Context<'_>) -> Job {
     let metadata = &object["metadata"];
     let (name, namespace) = (metadata["name"].as_str().unwrap_or_default(), metadata["namespace"].as_str());
-    let mut draft = JobDraft {
+    let mut draft = Job {
         source: format!("{}: {}/{name}", file.path, namespace.unwrap_or("default")),
         name: name.to_owned(),
         namespace: namespace.map(str::to_owned),
         description: metadata["annotations"]["description"].as_str().unwrap_or_default().to_owned(),
-        schedule: object["spec"]["schedule"].as_str().unwrap_or_default().to_owned(),
-        ..JobDraft::default()
+        ..Job::default()
     };
     let spec = match Spec::deserialize(&object["spec"]) {
         Ok(_) if name.is_empty() => return draft.into_invalid_job("has no name"),
@@ -168,7 +167,7 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
 }
 
 /// Reports unknown fields of a CronJob outside `jobTemplate.spec`.
-fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
+fn report_other_fields(object: &Value, spec: &Spec, draft: &mut Job) {
     let (metadata, template) = (&object["metadata"], &spec.job_template);
     let levels: [(&str, &Value, &[&str]); 7] = [
         ("", object, &["apiVersion", "kind", "metadata", "spec", "status"]),
@@ -187,7 +186,7 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
 
 /// Returns the anchor of an `@every` schedule. Kubernetes counts the interval from the last run. The anchor is the time of that run modulo
 /// the interval, so that a later import gives the same anchor.
-fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Timestamp {
+fn interval_anchor(schedule: &str, object: &Value, draft: &mut Job) -> Timestamp {
     let every_ms = schedule.split_once("@every ").and_then(|(_, every)| parse_duration(every).ok());
     let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
         return Timestamp::EPOCH;
@@ -202,7 +201,7 @@ fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Time
 
 /// Returns the schedule that a CronJob really follows: an interval below one minute becomes `@every 1m`. Kubernetes names each Job after
 /// its scheduled minute, so it starts at most one Job per minute.
-fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
+fn effective_schedule<'a>(given: &'a str, draft: &mut Job) -> &'a str {
     let every_ms = given.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
         return given;
@@ -212,7 +211,7 @@ fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
 }
 
 /// Converts a Job's `backoffLimit` and `activeDeadlineSeconds` into the task's retry policy and time limit.
-fn convert_retry_policy(job: &Value, draft: &mut JobDraft) {
+fn convert_retry_policy(job: &Value, draft: &mut Job) {
     let pod = &job["template"]["spec"];
     let retries = job["backoffLimit"].as_u64().unwrap_or(BACKOFF_LIMIT_DEFAULT);
     if retries > 0 {
@@ -258,7 +257,7 @@ mod tests {
     fn an_interval_below_a_minute_becomes_a_minute() {
         for (given, expected) in [("@every 20s", "@every 1m"), ("@every 90s", "@every 90s"), ("* * * * *", "* * * * *")]
         {
-            let mut draft = JobDraft::default();
+            let mut draft = Job::default();
             assert_eq!(effective_schedule(given, &mut draft), expected);
             assert_eq!(draft.differences.is_empty(), given == expected);
         }

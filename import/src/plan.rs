@@ -1,7 +1,7 @@
 //! The plan that an import produces. For each job, the plan holds the resulting task, and lists how that task behaves differently from the
 //! original job.
 //!
-//! Every importer fills in a [`JobDraft`], so all importers share the code that validates tasks and previews their runs. A job that cannot
+//! Every importer fills in a [`Job`], so all importers share the code that validates tasks and previews their runs. A job that cannot
 //! be imported stays in the plan, together with an explanation. Nothing here talks to a cluster.
 
 use crate::error::TranslationError;
@@ -14,6 +14,7 @@ use sched_core::task::validate::validate_task_spec;
 use sched_core::task::{Policy, PolicySpec, TaskSpec};
 use sched_proto::action::Action;
 use sched_proto::params::check_declarations;
+use sched_proto::show::shell_quote;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -59,8 +60,8 @@ pub struct File {
 
 impl File {
     /// Returns a draft job that represents the whole file, for reporting a problem with the file.
-    pub(crate) fn to_draft(&self) -> JobDraft {
-        JobDraft { source: self.path.clone(), name: self.name().to_owned(), ..JobDraft::default() }
+    pub(crate) fn to_draft(&self) -> Job {
+        Job { source: self.path.clone(), name: self.name().to_owned(), ..Job::default() }
     }
 
     /// Returns the last part of the path.
@@ -84,12 +85,10 @@ pub struct Job {
     pub origin: Option<Origin>,
     /// The name of the task. Jobs with the same name share one task.
     pub name: String,
-    /// The namespace of the task.
-    pub namespace: String,
+    /// The namespace that the source names.
+    pub(crate) namespace: Option<String>,
     /// Whether the job is invalid even in the scheduler that it is imported from. If so, `name` is only a guess.
     pub is_invalid: bool,
-    /// The schedule as it is written in the other system.
-    pub schedule: String,
     /// A description of the job's schedule in words.
     pub words: String,
     /// The user and the command, formatted for display. It is empty if the action is not a command.
@@ -106,27 +105,14 @@ pub struct Job {
     pub may_be_idle: bool,
     /// The task, if there is one.
     pub task: Option<TaskSpec>,
-}
-
-/// A job under construction, which an importer fills in.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct JobDraft {
-    pub(crate) source: String,
-    pub(crate) origin: Option<Origin>,
-    pub(crate) name: String,
-    pub(crate) namespace: Option<String>,
     pub(crate) description: String,
-    pub(crate) schedule: String,
     /// Whether the job's run times in the original scheduler depend on information that is not in the imported files.
     pub(crate) has_unknown_times: bool,
-    pub(crate) may_be_idle: bool,
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
-    pub(crate) differences: Vec<String>,
-    pub(crate) left_out: Vec<String>,
 }
 
-impl JobDraft {
+impl Job {
     /// Sets a policy, using the syntax of a task document. An invalid value is added to `left_out` instead.
     pub(crate) fn set_policy(&mut self, name: &str, text: &str) {
         if self.policy.set(name, text).is_err() {
@@ -170,8 +156,13 @@ impl JobDraft {
         }
     }
 
-    fn namespace(&self) -> String {
-        self.namespace.as_deref().unwrap_or("default").to_owned()
+    /// Removes the job's task, and records why.
+    pub fn skip(&mut self, why: String) {
+        self.task = None;
+        self.there.clear();
+        self.here.clear();
+        self.differences.clear();
+        self.left_out = vec![why];
     }
 
     /// Converts the draft to a skipped job, and marks that job as invalid. This means that even the original scheduler would not accept it.
@@ -180,16 +171,9 @@ impl JobDraft {
     }
 
     /// Finishes the draft as a job that is not imported, for the reason `why`.
-    pub(crate) fn into_skipped_job(self, why: impl Into<String>) -> Job {
-        Job {
-            namespace: self.namespace(),
-            source: self.source,
-            origin: self.origin,
-            name: self.name,
-            schedule: self.schedule,
-            left_out: vec![why.into()],
-            ..Job::default()
-        }
+    pub(crate) fn into_skipped_job(mut self, why: impl Into<String>) -> Job {
+        self.skip(why.into());
+        self
     }
 
     /// Builds and validates the task, and returns the finished job.
@@ -205,15 +189,14 @@ impl JobDraft {
             Err(problem @ TranslationError::Refused(_)) => return self.into_invalid_job(problem.to_string()),
             Err(problem) => return self.into_skipped_job(problem.to_string()),
         };
-        let mut action_words = String::new();
         if let Action::Command(command) = &action {
             let user = command.user.as_deref().unwrap_or("the worker's user");
             let text = match &command.argv[..] {
                 [.., service, _] if system == "systemd" => format!("systemctl start --wait {service}"),
                 [program, flag, script] if flag == "-c" && shell::is_shell(program) => script.clone(),
-                words => words.iter().map(|word| shell::quote(word)).collect::<Vec<_>>().join(" "),
+                words => words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" "),
             };
-            action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
+            self.action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
         }
         let action = match action.check_and_encode() {
             Ok(action) => action,
@@ -230,7 +213,7 @@ impl JobDraft {
         }
         self.differences.splice(0..0, expression.differences(context.now));
         let mut task = TaskSpec {
-            namespace: self.namespace(),
+            namespace: self.namespace.as_deref().unwrap_or("default").to_owned(),
             name: Some(self.name.clone()),
             labels: BTreeMap::from([(IMPORT_LABEL.to_owned(), system.to_owned())]),
             description: self.description.clone(),
@@ -245,27 +228,13 @@ impl JobDraft {
         if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin)
             && !self.name.contains('~')
         {
+            self.name.clone_from(unit);
             task.name = Some(unit.clone());
         }
         if let Err(problem) = validate(&task) {
             return self.into_skipped_job(format!("its task would be refused: {problem}"));
         }
-        Job {
-            namespace: task.namespace.clone(),
-            is_invalid: false,
-            may_be_idle: self.may_be_idle,
-            source: self.source,
-            origin: self.origin,
-            name: task.name.clone().unwrap_or(self.name),
-            schedule: self.schedule,
-            words: expression.words,
-            action_words,
-            there,
-            here,
-            differences: self.differences,
-            left_out: self.left_out,
-            task: Some(task),
-        }
+        Job { words: expression.words, there, here, task: Some(task), ..self }
     }
 }
 
@@ -275,24 +244,14 @@ pub(crate) fn short_hash(text: &str) -> String {
     format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
 }
 
-impl Job {
-    /// Removes the job's task, and records why.
-    pub fn skip(&mut self, why: String) {
-        self.task = None;
-        self.there.clear();
-        self.here.clear();
-        self.differences.clear();
-        self.left_out = vec![why];
-    }
-}
-
 /// Resolves name conflicts. Identical jobs with the same name share one task. If jobs with the same name differ, they are all skipped.
 /// Numbering such jobs by order or path would be unsafe: a later import could number them differently, and one job would inherit another
 /// job's task, pause and history.
 pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
     let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
-    for (index, job) in jobs.iter().enumerate().filter(|(_, job)| job.task.is_some()) {
-        let key = (job.namespace.clone(), job.name.clone());
+    for (index, job) in jobs.iter().enumerate() {
+        let Some(task) = &job.task else { continue };
+        let key = (task.namespace.clone(), job.name.clone());
         namesakes.entry(key).or_default().push(index);
     }
     for indexes in namesakes.values().filter(|indexes| indexes.len() > 1) {

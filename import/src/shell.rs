@@ -7,16 +7,6 @@ const NAME_WORDS_MAX: usize = 3;
 /// Maximum length of each word in the name of a task.
 const NAME_WORD_CHARS_MAX: usize = 24;
 
-/// Quotes a string so that a shell reads it literally.
-pub(crate) fn quote(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:@%+,".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}
-
 /// Whether a program is a shell, by its name or path.
 pub(crate) fn is_shell(program: &str) -> bool {
     matches!(base_name(program), "sh" | "ash" | "bash" | "dash" | "ksh" | "zsh")

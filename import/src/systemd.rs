@@ -8,7 +8,7 @@ mod unit;
 use crate::dialects::systemd;
 use crate::expression::{Context, Expression};
 use crate::origin::{Origin, TAKE_OVER_DROP_IN};
-use crate::plan::{File, Job, JobDraft, check_names};
+use crate::plan::{File, Job, check_names};
 use sched_core::schedule::Schedule;
 use sched_proto::action::Action;
 use service::{expand_specifiers, start_service};
@@ -36,14 +36,14 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
         }
         for (name, path) in units.timers() {
             let stem = name.trim_end_matches(".timer");
-            let mut draft = JobDraft {
+            let mut draft = Job {
                 source: path.to_owned(),
                 // Add the suffix `~USER`. No unit name contains a tilde, so a user cannot choose a name that replaces another user's task.
                 name: match units.manager {
                     Manager::User(Some(user)) => format!("{stem}~{user}"),
                     _ => stem.to_owned(),
                 },
-                ..JobDraft::default()
+                ..Job::default()
             };
             jobs.push(match convert_timer(name, &units, &mut draft, context) {
                 Ok((expression, action)) => draft.finish("systemd", Ok(expression), action, context),
@@ -57,14 +57,13 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
 fn convert_timer(
     name: &str,
     units: &Units<'_>,
-    draft: &mut JobDraft,
+    draft: &mut Job,
     context: &Context<'_>,
 ) -> Result<(Expression, Action), String> {
     let timer = units.load(name)?;
     let triggers = timer.entries("Timer", &TRIGGERS);
     let calendars = triggers.iter().filter(|(name, _)| *name == "OnCalendar");
     let calendars: Vec<&str> = calendars.map(|(_, text)| *text).collect();
-    draft.schedule = calendars.join("; ");
     if name.ends_with("@.timer") {
         return Err("is a template, of which no instance is enabled there".to_owned());
     }
@@ -102,7 +101,7 @@ fn convert_timer(
     Ok((expression, Action::Command(action)))
 }
 
-fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft) {
+fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut Job) {
     // If a calendar timer fires while its service is running, systemd starts the service again as soon as the current run ends. The overlap
     // policy `queue-one` does the same. For example, with systemd 252, a service that takes 7 s and is due every 5 s starts every 7 s.
     let is_deferred = timer.flag("Timer", "DeferReactivation") || !has_calendar;
@@ -128,14 +127,13 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft
 fn translate_triggers(
     triggers: &[(&str, &str)],
     calendars: &[&str],
-    draft: &mut JobDraft,
+    draft: &mut Job,
     context: &Context<'_>,
 ) -> Result<Expression, String> {
     let interval = triggers.iter().find(|(name, _)| name.starts_with("OnUnit") && calendars.is_empty());
     let others = triggers.iter().filter(|trigger| trigger.0 != "OnCalendar" && Some(*trigger) != interval);
     draft.left_out.extend(others.map(|(name, text)| format!("{name}={text}")));
     let expression = if let Some((name, text)) = interval {
-        draft.schedule = format!("{name}={text}");
         if triggers.iter().all(|(name, _)| name.starts_with("OnUnit")) {
             draft.may_be_idle = true;
             draft.report_difference(

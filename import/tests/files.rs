@@ -41,7 +41,7 @@ fn format_times(times: &[Timestamp]) -> String {
 fn format_plan(jobs: &[Job]) -> String {
     let mut text = String::new();
     for job in jobs {
-        let _ = writeln!(text, "{} from {}: {}", job.name, job.source, job.schedule);
+        let _ = writeln!(text, "{} from {}", job.name, job.source);
         let lists = [("differs", &job.differences), ("left out", &job.left_out)];
         for (what, lines) in lists {
             lines.iter().for_each(|line| {

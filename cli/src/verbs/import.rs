@@ -195,7 +195,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     sched_import::skip_taken_over_timers(&mut jobs, &files);
     // Tasks are sent as documents. Skip a job whose document is invalid, so that it does not fail the whole import.
     for job in &mut jobs {
-        let read = |task| Document::from_spec(task).to_task(&document_context(&zones, Path::new("/"), &job.namespace));
+        let read = |task| Document::from_spec(task).to_task(&document_context(&zones, Path::new("/"), "default"));
         if let Some(Err(problem)) = job.task.as_ref().map(read) {
             job.skip(format!("its task would be refused: {problem}"));
         }
@@ -292,7 +292,7 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
         let zone = task.time_zone().unwrap_or_default();
         let here = if job.here == job.there { "the same".to_owned() } else { format_times(&job.here, zone) };
         let there = if job.there.is_empty() { "unknown".to_owned() } else { format_times(&job.there, zone) };
-        if names.insert((&job.namespace, &job.name)) {
+        if names.insert((&task.namespace, &job.name)) {
             table.add_row([job.name.clone(), job.words.clone(), there, here]);
         }
         let long = (job.words.chars().count() > SCHEDULE_CHARS_MAX).then(|| format!("runs {}", job.words));

@@ -4,7 +4,7 @@ use super::command::{Variables, convert_command, convert_random_delay, split_wor
 use crate::dialects::{Dialect, translate_expression};
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
-use crate::plan::{File, Job, JobDraft};
+use crate::plan::{File, Job};
 use sched_core::Timestamp;
 use sched_core::schedule::Schedule;
 use sched_proto::action::Action;
@@ -40,16 +40,15 @@ fn convert_line(source: String, line: &str, user: &str, variables: &Variables, c
     let (head, command) = split_words(line, 3);
     let mut words = head.split_whitespace();
     let [period, delay, name] = [(); 3].map(|()| words.next().unwrap_or_default());
-    let mut draft = JobDraft {
+    let mut draft = Job {
         source,
         // Add the user's name, so that an ordinary user's job cannot replace a task that belongs to root.
         name: match user {
             "root" => format!("anacrontab-{name}"),
             _ => format!("anacrontab-{name}~{user}"),
         },
-        schedule: format!("{period} {delay}"),
         has_unknown_times: true,
-        ..JobDraft::default()
+        ..Job::default()
     };
     let (Ok(delay), false) = (delay.parse::<u16>(), command.is_empty()) else {
         return draft.into_invalid_job("is neither a variable nor a period with a delay, a name and a command");

@@ -1,6 +1,6 @@
 //! Imports a job's command and environment variables. These work the same way in crontabs and anacrontabs.
 
-use crate::plan::JobDraft;
+use crate::plan::Job;
 use sched_proto::action::CommandAction;
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
 
 pub(super) type Variables = BTreeMap<String, String>;
 
-pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraft) {
+pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut Job) {
     match minutes.map(|minutes| (minutes, minutes.parse::<u32>())) {
         None | Some((_, Ok(0))) => {}
         Some((_, Ok(minutes))) => {
@@ -40,7 +40,7 @@ pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraf
 }
 
 /// Returns the action that runs a command in a shell, as cron does.
-pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDraft) -> CommandAction {
+pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: &mut Job) -> CommandAction {
     draft.start_once();
     let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
     draft.left_out.extend(of_mail.map(|name| format!("the effect of {name} on mails")));

@@ -1,6 +1,6 @@
 //! Converts the pod of a Kubernetes Job into a container action that runs on a worker's machine.
 
-use crate::plan::JobDraft;
+use crate::plan::Job;
 use sched_proto::action::{Action, ContainerAction, ContainerLimits, HOST_NETWORK, PullPolicy, Volume};
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ const DEFAULT_VALUES: [(&str, &str); 5] = [
 ];
 
 /// Converts a Job template into an equivalent container action.
-pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result<Action, String> {
+pub(super) fn container_action(template: &Value, draft: &mut Job) -> Result<Action, String> {
     let pod = &template["spec"]["template"]["spec"];
     let containers = pod["containers"].as_array().map_or(&[][..], Vec::as_slice);
     let [container] = containers else {
@@ -123,7 +123,7 @@ fn pull_policy(container: &Value, image: &str) -> PullPolicy {
     }
 }
 
-fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
+fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut Job) {
     for variable in container["env"].as_array().into_iter().flatten() {
         let name = as_owned_string(&variable["name"]).unwrap_or_default();
         draft.report_other_fields(&format!("env.{name}."), variable, &["name", "value", "valueFrom"]);
@@ -146,7 +146,7 @@ fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobD
     }
 }
 
-fn convert_security_context(context: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
+fn convert_security_context(context: &Value, action: &mut ContainerAction, draft: &mut Job) {
     for (name, value) in context.as_object().into_iter().flatten() {
         match name.as_str() {
             "privileged" => action.privileged = is_on(value),
@@ -159,7 +159,7 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
 }
 
 /// Converts `hostPath` volumes. Other volumes exist only in Kubernetes, and are reported as left out.
-fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
+fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut Job) {
     let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
         let target = as_owned_string(&mount["mountPath"]).unwrap_or_default();
@@ -184,7 +184,7 @@ fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction,
     }
 }
 
-fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
+fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut Job) {
     let mut limits = ContainerLimits::default();
     for (name, value) in resources["limits"].as_object().into_iter().flatten() {
         let amount = parse_quantity(value);
@@ -232,7 +232,7 @@ mod tests {
     fn container_with_its_own_user_keeps_the_group_of_the_pod() {
         let container = json!({"image": "a", "securityContext": {"runAsUser": 2}});
         let pod = json!({"securityContext": {"runAsUser": 1, "runAsGroup": 3}, "containers": [container]});
-        let action = container_action(&json!({"spec": {"template": {"spec": pod}}}), &mut JobDraft::default());
+        let action = container_action(&json!({"spec": {"template": {"spec": pod}}}), &mut Job::default());
         let Ok(Action::Container(action)) = action else { panic!("no container") };
         assert_eq!(action.user.as_deref(), Some("2:3"));
     }
