@@ -32,10 +32,9 @@ use crate::args::{Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs
 use crate::error::{CliError, NOT_FOUND, UNREACHABLE};
 use crate::flags::replace_fields_with_flags;
 use crate::output;
-use crate::view::time;
+use crate::view::time::{self, ZONES};
 use access::{audit, contexts, login, namespaces, secrets, sso, tokens};
 use jiff::tz::TimeZone;
-use sched_client::zones::SystemZones;
 use sched_client::{Client, ClientError, Options, Page, Submission, v1, with_trace};
 use sched_core::Timestamp;
 use sched_core::ids::{RunId, TaskId, TaskRef};
@@ -374,7 +373,7 @@ impl CommandContext {
         Ok(RequestScope {
             namespace: self.global.namespace.as_deref(),
             now: time::now(),
-            zone: parse_time_zone_flag(tz)?,
+            zone: tz.map(find_zone).transpose()?,
         })
     }
 
@@ -452,21 +451,16 @@ fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
     parse_duration(text).map(Duration::from_millis).map_err(CliError::usage_of(flag))
 }
 
-/// Returns the time zone that `--tz` names, or `None` if the flag was not given.
-fn parse_time_zone_flag(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
-    tz.map(|name| find_zone(&SystemZones::open(), name)).transpose()
-}
-
 /// Returns the zone that `--tz` names.
-fn find_zone(zones: &SystemZones, name: &str) -> Result<TimeZone, CliError> {
-    zones.zone(name).ok_or_else(|| {
+fn find_zone(name: &str) -> Result<TimeZone, CliError> {
+    ZONES.zone(name).ok_or_else(|| {
         CliError::Usage(format!("--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"))
     })
 }
 
 /// Parses a flag's value as an instant. A local time is interpreted in the zone that `--tz` names.
 fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
-    let read = sched_document::parse_instant(text, parse_time_zone_flag(tz)?.as_ref());
+    let read = sched_document::parse_instant(text, tz.map(find_zone).transpose()?.as_ref());
     read.map_err(|problem| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}"))))
 }
 
@@ -513,8 +507,8 @@ async fn newest_runs(
 }
 
 /// Returns the context for reading task documents and flags.
-fn document_context<'a>(zones: &'a SystemZones, folder: &'a Path, namespace: &'a str) -> Context<'a> {
-    Context { zones, now: time::now(), namespace, folder }
+fn document_context<'a>(folder: &'a Path, namespace: &'a str) -> Context<'a> {
+    Context { zones: &*ZONES, now: time::now(), namespace, folder }
 }
 
 fn current_folder() -> Result<PathBuf, CliError> {

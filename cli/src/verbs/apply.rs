@@ -10,7 +10,6 @@ use crate::view::time::now;
 use crate::{input, output, view};
 use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressStyle};
-use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{Schedule, format_approx_duration};
@@ -220,9 +219,8 @@ fn parse_submissions(
     name: &str,
     text: &str,
 ) -> Result<(Vec<Submission>, Vec<usize>), CliError> {
-    let zones = SystemZones::open();
     let folder = current_folder()?.join(file.parent().unwrap_or(Path::new("")));
-    let context = document_context(&zones, &folder, cluster.global.namespace());
+    let context = document_context(&folder, cluster.global.namespace());
     let documents = sched_document::read(name, text).map_err(CliError::Usage)?;
     let mut submissions = Vec::with_capacity(documents.len());
     let mut names = BTreeMap::new();

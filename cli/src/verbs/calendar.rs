@@ -3,10 +3,12 @@
 use super::{CommandContext, find_zone, parse_instant_flag};
 use crate::args::calendar::{CalendarVerb, Import, SetCalendarArgs};
 use crate::error::CliError;
-use crate::view::{calendar as view, time};
+use crate::view::{
+    calendar as view,
+    time::{ZONES, now},
+};
 use crate::{input, output};
 use sched_client::v1;
-use sched_client::zones::SystemZones;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::Interval;
 use sched_core::task::validate;
@@ -42,7 +44,7 @@ pub(super) async fn run_calendar_command(cluster: &CommandContext, verb: &Calend
 
 async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), CliError> {
     let name = args.change.tz.as_deref().unwrap_or("UTC");
-    let zone = find_zone(&SystemZones::open(), name)?;
+    let zone = find_zone(name)?;
     let (mut days, mut intervals) = (Vec::new(), Vec::new());
     for text in &args.day {
         days.extend(parse_day_range(text).map_err(CliError::usage_of("--day"))?);
@@ -55,17 +57,16 @@ async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), Cli
 }
 
 async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
-    let zones = SystemZones::open();
     // Check `--open` before the file is read. The flag is parsed again below, in the file's own time zone.
     let given = args.change.tz.as_deref().unwrap_or("UTC");
-    find_zone(&zones, given)?;
-    parse_open_times(&args.open, given, &zones)?;
+    find_zone(given)?;
+    parse_open_times(&args.open, given)?;
     let Some(file) = &args.file else {
         return import_from_url(cluster, args).await;
     };
     let at = |flag: &str, text: &Option<String>, default_ms: i64| match text {
         Some(text) => parse_instant_flag(flag, text, Some(given)),
-        None => Ok(time::now().plus_millis(default_ms)),
+        None => Ok(now().plus_millis(default_ms)),
     };
     let from = at("--from", &args.from, -calendar::RETENTION_MS)?;
     let until = at("--until", &args.until, calendar::HORIZON_MS)?;
@@ -75,7 +76,7 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     }
     let (file, bytes) = input::read_file_or_stdin(file, calendar::FILE_BYTES_MAX)?;
     let options = calendar::Options {
-        zones: &zones,
+        zones: &*ZONES,
         zone: args.change.tz.as_deref(),
         from,
         until,
@@ -87,8 +88,8 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     let events = calendar::read(&bytes, &options).map_err(in_file)?;
     report_skipped_entries(&file, &events.left_out, args.strict)?;
     let effect = if args.invert { EventEffect::Open } else { EventEffect::Close };
-    let open = parse_open_times(&args.open, &events.zone, &zones)?;
-    let spec = events.to_calendar(effect, &open, &zones).map_err(CliError::usage_of(&file))?;
+    let open = parse_open_times(&args.open, &events.zone)?;
+    let spec = events.to_calendar(effect, &open, &*ZONES).map_err(CliError::usage_of(&file))?;
     let spec = CalendarSpec { description: args.change.description.clone(), ..spec };
     save_calendar(cluster, &args.name, &spec).await?;
     if events.assumes_utc {
@@ -124,8 +125,8 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
 }
 
 /// Parses the values of `--open`.
-fn parse_open_times(texts: &[String], zone_name: &str, zones: &SystemZones) -> Result<Vec<Interval>, CliError> {
-    sched_document::parse_open_times(texts, zone_name, zones).map_err(CliError::usage_of("--open"))
+fn parse_open_times(texts: &[String], zone_name: &str) -> Result<Vec<Interval>, CliError> {
+    sched_document::parse_open_times(texts, zone_name, &*ZONES).map_err(CliError::usage_of("--open"))
 }
 
 /// Prints the iCalendar entries that were skipped. If `is_strict` is set, any skipped entry makes the import fail.

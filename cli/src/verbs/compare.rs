@@ -4,9 +4,8 @@ use super::import;
 use crate::args::{GlobalOptions, Import, SourceSystem};
 use crate::error::CliError;
 use crate::table::Table;
-use crate::view::time::{localize_instants, now};
+use crate::view::time::{ZONES, localize_instants, now};
 use crate::{machine, output};
-use sched_client::zones::SystemZones;
 use sched_import::{Comparison, Context, JobComparison, LogComparer};
 use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
@@ -31,8 +30,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     };
     let jobs = import::read_jobs(args)?;
     let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
-    let zones = SystemZones::open();
-    let context = Context { zones: &zones, zone: &zone, now: now() };
+    let context = Context { zones: &*ZONES, zone: &zone, now: now() };
     // Ignore a failure to get the host name, because the name is needed only if the log covers several hosts.
     let host = machine::host_name(args).unwrap_or_default();
     let mut comparer = LogComparer::new(&jobs, &host, &context);

@@ -7,7 +7,6 @@ use crate::flags::{expand_file_references, replace_fields_with_flags, usage_erro
 use crate::output;
 use crate::view::format_handle_state;
 use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
-use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
@@ -19,8 +18,8 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     if let Some(file) = &args.file {
         return apply::apply(cluster, file, &args).await;
     }
-    let (zones, folder) = (SystemZones::open(), current_folder()?);
-    let context = document_context(&zones, &folder, cluster.global.namespace());
+    let folder = current_folder()?;
+    let context = document_context(&folder, cluster.global.namespace());
     let submission =
         to_submission(expand_file_references(&args.task.0, &folder)?.to_task(&context).map_err(usage_error)?);
     if args.dry_run {

@@ -5,9 +5,8 @@ use crate::args::{GlobalOptions, Import, KubernetesJobRunMode, PruneSelector, So
 use crate::error::CliError;
 use crate::flags::usage_error;
 use crate::table::Table;
-use crate::view::time::{format_in_zone, now};
+use crate::view::time::{ZONES, format_in_zone, now};
 use crate::{output, sources};
-use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskSpec;
@@ -178,14 +177,13 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
     };
     let files = sources::read(args, dialect)?;
-    let zones = SystemZones::open();
     let zone = match &args.tz {
-        Some(zone) => find_zone(&zones, zone).map(|_| zone.clone())?,
+        Some(zone) => find_zone(zone).map(|_| zone.clone())?,
         None if args.system == SourceSystem::Kubernetes => "UTC".to_owned(),
         None if args.take_over || args.paths.is_empty() => daemon_zone_name()?,
         None => system_zone_name()?,
     };
-    let context = Context { zones: &zones, zone: &zone, now: now() };
+    let context = Context { zones: &*ZONES, zone: &zone, now: now() };
     let imported = match args.system {
         SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context),
         SourceSystem::Systemd => sched_import::import_systemd(&files, &context),
@@ -195,7 +193,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     sched_import::skip_taken_over_timers(&mut jobs, &files);
     // Tasks are sent as documents. Skip a job whose document is invalid, so that it does not fail the whole import.
     for job in &mut jobs {
-        let read = |task| Document::from_spec(task).to_task(&document_context(&zones, Path::new("/"), "default"));
+        let read = |task| Document::from_spec(task).to_task(&document_context(Path::new("/"), "default"));
         if let Some(Err(problem)) = job.task.as_ref().map(read) {
             job.skip(format!("its task would be refused: {problem}"));
         }

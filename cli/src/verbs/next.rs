@@ -6,8 +6,7 @@ use crate::args::{Format, NextOccurrencesArgs};
 use crate::error::CliError;
 use crate::flags::usage_error;
 use crate::output;
-use crate::view::time::{format_in_zone, format_occurrence, localize_instants, now};
-use sched_client::zones::SystemZones;
+use crate::view::time::{ZONES, format_in_zone, format_occurrence, localize_instants, now};
 use sched_core::Timestamp;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::task::validate;
@@ -24,13 +23,12 @@ pub(super) async fn next_with_cluster_calendars(
     cluster: &CommandContext,
     args: &NextOccurrencesArgs,
 ) -> Result<(), CliError> {
-    let zones = SystemZones::open();
     let mut named = Vec::new();
     for name in args.schedule.0.list(name::SCHEDULE_CALENDARS) {
         validate::validate_name("--calendar", name).map_err(CliError::usage)?;
         let reply = cluster.client.calendar(cluster.global.namespace(), name).await?;
         let spec = from_wire::calendar(reply.calendar).map_err(CliError::usage)?;
-        let closed = ClosedTimes::compile(&spec, &zones).map_err(CliError::usage)?;
+        let closed = ClosedTimes::compile(&spec, &*ZONES).map_err(CliError::usage)?;
         named.push((name.clone(), Arc::new(closed)));
     }
     print_next_occurrences(cluster.global.output, args, &Calendars::new(named, 0))
@@ -44,11 +42,10 @@ pub(super) fn print_next_occurrences(
     if let Some(from) = &args.from {
         return explain_expression(format, from, args);
     }
-    let zones = SystemZones::open();
-    let (input, context) = (&args.schedule.0, document_context(&zones, Path::new(""), "default"));
+    let (input, context) = (&args.schedule.0, document_context(Path::new(""), "default"));
     input.check().map_err(usage_error)?;
     let schedule = input.schedule(&context).map_err(usage_error)?;
-    let recurrence = Recurrence::compile(&schedule, &args.name, &zones);
+    let recurrence = Recurrence::compile(&schedule, &args.name, &*ZONES);
     let recurrence = recurrence.map_err(CliError::usage)?;
     let bounds = input.bounds(&context).map_err(usage_error)?;
     let open = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
@@ -62,7 +59,7 @@ pub(super) fn print_next_occurrences(
     let (times, gave_up) = next_occurrences(&open, after, args.count);
     let zone = input.text(name::SCHEDULE_TZ).unwrap_or("UTC");
     if args.explain {
-        let meaning = explain(&schedule, &args.name, &zones).map_err(CliError::usage)?;
+        let meaning = explain(&schedule, &args.name, &*ZONES).map_err(CliError::usage)?;
         let explained = ScheduleExplanation::new(&schedule, &recurrence, after, meaning, times.clone());
         output::print_data(format, &explained, |explained| format_explanation(explained, format, zone))?;
     } else {
@@ -123,15 +120,14 @@ struct ExpressionExplanation {
 
 /// Explains a schedule expression that is written for another scheduler.
 fn explain_expression(format: Format, from: &str, args: &NextOccurrencesArgs) -> Result<(), CliError> {
-    let zones = SystemZones::open();
     let tz = args.schedule.0.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");
-    find_zone(&zones, zone)?;
+    find_zone(zone)?;
     let after = match &args.after {
         Some(after) => parse_instant_flag("--after", after, tz)?,
         None => now(),
     };
-    let context = Context { zones: &zones, zone, now: after };
+    let context = Context { zones: &*ZONES, zone, now: after };
     let text = args.expression.as_deref().unwrap_or_default();
     let dialect: Dialect = from.parse().map_err(CliError::Usage)?;
     let read = sched_import::translate_expression(dialect, text, &context).map_err(|problem| {

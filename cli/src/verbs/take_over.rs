@@ -20,9 +20,8 @@ use super::{CommandContext, document_context, import, newest_runs, to_submission
 use crate::args::Import;
 use crate::error::{CliError, UNREACHABLE};
 use crate::machine::{self, TimerState, file_error};
-use crate::view::time::now;
+use crate::view::time::{ZONES, now};
 use crate::{output, view};
-use sched_client::zones::SystemZones;
 use sched_client::{Submission, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Recurrence, Schedule};
@@ -168,10 +167,10 @@ impl Handover {
 
     /// Returns the task to submit, and its recurrence without jitter. The task begins with the first occurrence that has not started yet.
     fn compile(&self) -> Result<(Submission, Recurrence), CliError> {
-        let zones = SystemZones::open();
-        let context = document_context(&zones, Path::new("/"), &self.namespace);
+        let context = document_context(Path::new("/"), &self.namespace);
         let mut submission = to_submission(self.task.to_task(&context).map_err(CliError::usage)?);
-        let recurrence = Recurrence::compile(&submission.spec.schedule, &self.name, &zones).map_err(CliError::usage)?;
+        let recurrence =
+            Recurrence::compile(&submission.spec.schedule, &self.name, &*ZONES).map_err(CliError::usage)?;
         submission.spec.bounds.not_before = recurrence.next_after(self.handled_until).at();
         Ok((submission, recurrence))
     }

@@ -6,7 +6,6 @@ use crate::args::UpdateTaskArgs;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, usage_error};
 use crate::{output, view};
-use sched_client::zones::SystemZones;
 use sched_client::{ClientError, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
@@ -58,7 +57,7 @@ async fn read_change_write(
     args: &UpdateTaskArgs,
     draft: Option<&Path>,
 ) -> Result<(), CliError> {
-    let (zones, folder) = (SystemZones::open(), current_folder()?);
+    let folder = current_folder()?;
     let given = expand_file_references(&args.task.0, &folder)?;
     let named = cluster.task_ref(&args.id);
     for attempt in 1.. {
@@ -77,7 +76,7 @@ async fn read_change_write(
         let changed = if args.to_revision.is_some() && args.unset.is_empty() && !given.has_definition_fields() {
             Task { spec: base, late_ok: given.has(name::LATE_OK), request_id: None, starts_when_accepted: false }
         } else {
-            let context = document_context(&zones, &folder, &base.namespace);
+            let context = document_context(&folder, &base.namespace);
             match draft {
                 Some(draft) => edit(&base, draft, &context).map_err(CliError::usage_of("--edit"))?,
                 None => apply_changes(&base, &given, &args.unset, &context).map_err(usage_error)?,

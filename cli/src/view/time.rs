@@ -8,7 +8,8 @@ use sched_core::time::rewrite_instants;
 use sched_proto::show::Instant;
 use std::sync::LazyLock;
 
-static ZONES: LazyLock<SystemZones> = LazyLock::new(SystemZones::open);
+/// The time zone data of this machine.
+pub(crate) static ZONES: LazyLock<SystemZones> = LazyLock::new(SystemZones::open);
 
 /// Returns this machine's time.
 pub(crate) fn now() -> Timestamp {
