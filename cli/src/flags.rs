@@ -61,17 +61,9 @@ pub(crate) fn replace_fields_with_flags(message: &str) -> String {
 }
 
 /// Turns a rejected document into a usage error that names flags instead of fields.
-pub(crate) fn usage_error(reject: Rejection) -> CliError {
-    CliError::Usage(replace_fields_with_flags(&reject.to_string()))
-}
-
-/// Turns a rejected request into a usage error. Each field of a request has a flag of the same name.
-pub(crate) fn request_field_usage_error(reject: Rejection) -> CliError {
-    match reject {
-        Rejection::Invalid { field, problem } => {
-            CliError::Usage(format!("--{}: {}", flag_name(&field), replace_fields_with_flags(&problem)))
-        }
-        reject => usage_error(reject),
+impl From<Rejection> for CliError {
+    fn from(reject: Rejection) -> Self {
+        Self::Usage(replace_fields_with_flags(&reject.to_string()))
     }
 }
 
@@ -183,7 +175,7 @@ impl<const ONLY_RECURRENCE: bool> FromArgMatches for FieldFlags<ONLY_RECURRENCE>
 pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Result<Document, CliError> {
     let read = |field: &Field, file: &str| {
         let bytes = input::read_file(&folder.join(file), PAYLOAD_BYTES_MAX);
-        bytes.map_err(|problem| usage_error(Rejection::invalid(&field.name, format!("{file}: {problem}"))))
+        bytes.map_err(|problem| Rejection::invalid(&field.name, format!("{file}: {problem}")))
     };
     let mut document = document.clone();
     for field in fields() {
@@ -199,8 +191,7 @@ pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Resu
                     && let Some(file) = value.strip_prefix(' ').unwrap_or(value).strip_prefix('@')
                 {
                     let text = String::from_utf8(input::strip_trailing_newline(read(field, file)?));
-                    let problem =
-                        |_| usage_error(Rejection::invalid(&field.name, format!("{file}: is not UTF-8 text")));
+                    let problem = |_| Rejection::invalid(&field.name, format!("{file}: is not UTF-8 text"));
                     *item = format!("{key}{separator}{}", text.map_err(problem)?);
                 }
             }

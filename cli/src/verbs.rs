@@ -30,18 +30,18 @@ mod workers;
 
 use crate::args::{Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs, ImportVerb, Paging, ShowVerb, Verb};
 use crate::error::{CliError, NOT_FOUND, UNREACHABLE};
-use crate::flags::replace_fields_with_flags;
+use crate::flags::{flag_name, replace_fields_with_flags};
 use crate::output;
 use crate::view::time::{self, ZONES};
 use access::{audit, contexts, login, namespaces, secrets, sso, tokens};
 use jiff::tz::TimeZone;
 use sched_client::{Client, ClientError, Options, Page, Submission, v1, with_trace};
-use sched_core::Timestamp;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::{Calendars, Zones as _, parse_duration};
 use sched_core::task::trace::TraceContext;
 use sched_core::task::validate;
 use sched_core::text::closest_match;
+use sched_core::{Rejection, Timestamp};
 use sched_document::request::RequestScope;
 use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
@@ -368,12 +368,19 @@ impl CommandContext {
         TaskRef::parse(word, self.global.namespace())
     }
 
-    /// Returns the namespace, current time and time zone that are used to interpret a request's flags.
-    fn request_scope(&self, tz: Option<&str>) -> Result<RequestScope<'_>, CliError> {
-        Ok(RequestScope {
-            namespace: self.global.namespace.as_deref(),
-            now: time::now(),
-            zone: tz.map(find_zone).transpose()?,
+    /// Builds a request from its flags, with local times in the zone `tz`. Each field of a request has a flag of the same name.
+    fn build_request<T>(
+        &self,
+        tz: Option<&str>,
+        build: impl FnOnce(&RequestScope<'_>) -> Result<T, Rejection>,
+    ) -> Result<T, CliError> {
+        let zone = tz.map(find_zone).transpose()?;
+        let scope = RequestScope { namespace: self.global.namespace.as_deref(), now: time::now(), zone };
+        build(&scope).map_err(|reject| match reject {
+            Rejection::Invalid { field, problem } => {
+                Rejection::invalid(format!("--{}", flag_name(&field)), problem).into()
+            }
+            reject => reject.into(),
         })
     }
 

@@ -3,7 +3,7 @@
 use super::{CommandContext, apply, current_folder, document_context, runs, to_submission, warnings};
 use crate::args::Enqueue;
 use crate::error::CliError;
-use crate::flags::{expand_file_references, replace_fields_with_flags, usage_error};
+use crate::flags::{expand_file_references, replace_fields_with_flags};
 use crate::output;
 use crate::view::format_handle_state;
 use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
@@ -20,8 +20,7 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     }
     let folder = current_folder()?;
     let context = document_context(&folder, cluster.global.namespace());
-    let submission =
-        to_submission(expand_file_references(&args.task.0, &folder)?.to_task(&context).map_err(usage_error)?);
+    let submission = to_submission(expand_file_references(&args.task.0, &folder)?.to_task(&context)?);
     if args.dry_run {
         return dry_run(cluster, &submission).await;
     }

@@ -3,7 +3,6 @@
 use super::{CommandContext, apply, document_context, find_zone};
 use crate::args::{GlobalOptions, Import, KubernetesJobRunMode, PruneSelector, SourceSystem, value_name};
 use crate::error::CliError;
-use crate::flags::usage_error;
 use crate::table::Table;
 use crate::view::time::{ZONES, format_in_zone, now};
 use crate::{output, sources};
@@ -207,7 +206,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     }
     for task in jobs.iter_mut().filter_map(|job| job.task.as_mut()) {
         for (key, value) in &args.require {
-            task.policy.add("require", &format!("{key}={value}")).map_err(usage_error)?;
+            task.policy.add("require", &format!("{key}={value}"))?;
         }
     }
     Ok(jobs)

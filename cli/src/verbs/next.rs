@@ -4,7 +4,6 @@
 use super::{CommandContext, document_context, find_zone, parse_instant_flag};
 use crate::args::{Format, NextOccurrencesArgs};
 use crate::error::CliError;
-use crate::flags::usage_error;
 use crate::output;
 use crate::view::time::{ZONES, format_in_zone, format_occurrence, localize_instants, now};
 use sched_core::Timestamp;
@@ -43,11 +42,11 @@ pub(super) fn print_next_occurrences(
         return explain_expression(format, from, args);
     }
     let (input, context) = (&args.schedule.0, document_context(Path::new(""), "default"));
-    input.check().map_err(usage_error)?;
-    let schedule = input.schedule(&context).map_err(usage_error)?;
+    input.check()?;
+    let schedule = input.schedule(&context)?;
     let recurrence = Recurrence::compile(&schedule, &args.name, &*ZONES);
     let recurrence = recurrence.map_err(CliError::usage)?;
-    let bounds = input.bounds(&context).map_err(usage_error)?;
+    let bounds = input.bounds(&context)?;
     let open = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
     if let Some(problem) = open.reason_cannot_move_to_open_day(context.now) {
         return Err(CliError::Usage(format!("--on-closed: {problem}")));

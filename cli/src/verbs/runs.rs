@@ -7,7 +7,6 @@ use crate::args::{
     WaitArgs,
 };
 use crate::error::{CliError, REFUSED};
-use crate::flags::request_field_usage_error;
 use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::localize_instants};
 use futures::StreamExt as _;
@@ -135,10 +134,9 @@ async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool)
 }
 
 pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Result<(), CliError> {
-    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
     let mut requests: Vec<(&str, v1::BackfillRequest)> = Vec::new();
     for task in sort_needed_first(cluster, &args.tasks).await? {
-        let request = args.request.to_message(task, &scope).map_err(request_field_usage_error)?;
+        let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(task, scope))?;
         requests.push((task, request));
     }
     let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
@@ -238,8 +236,7 @@ fn format_run_handles(handles: &[v1::RunReply]) -> String {
 }
 
 pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<(), CliError> {
-    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    let request = args.request.to_message(&scope).map_err(request_field_usage_error)?;
+    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(scope))?;
     let runs = fetch_list(cluster, request, &args.page, |_| true).await?;
     cluster.print(&runs, |runs| match cluster.global.output {
         Format::Wide => view::format_wide_run_table(runs),
@@ -424,8 +421,7 @@ fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliErr
 }
 
 pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistory) -> Result<(), CliError> {
-    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    let request = args.request.to_message(&args.task, &scope).map_err(request_field_usage_error)?;
+    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(&args.task, scope))?;
     if !args.yes {
         require_terminal("delete-history deletes for good")?;
         confirm(

@@ -5,7 +5,6 @@ use crate::args::{
     Dequeue, Format, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskOrRunArg, TaskSelection, TaskStateArg,
 };
 use crate::error::CliError;
-use crate::flags::request_field_usage_error;
 use crate::output;
 use crate::table::escape_line;
 use crate::view::{self, time::localize_instants};
@@ -81,9 +80,7 @@ pub(super) async fn warn_about_live_runs(cluster: &CommandContext, tasks: &[u64]
 }
 
 pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Result<(), CliError> {
-    let in_zone = |tz: Option<&str>| {
-        args.request.to_message(&args.task, &cluster.request_scope(tz)?).map_err(request_field_usage_error)
-    };
+    let in_zone = |tz: Option<&str>| cluster.build_request(tz, |scope| args.request.to_message(&args.task, scope));
     // Parse the time in UTC first, so that invalid input fails before the cluster is asked for the task's zone.
     let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
     if args.request.at.is_some() && args.tz.is_none() {
@@ -109,11 +106,13 @@ async fn select_tasks(cluster: &CommandContext, args: &TaskSelection, paused: bo
 }
 
 pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), CliError> {
-    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
     let tasks = select_tasks(cluster, &args.tasks, false).await?;
     let mut requests = Vec::new();
     for task in &tasks {
-        requests.push((task.as_str(), args.request.to_message(task, &scope).map_err(request_field_usage_error)?));
+        requests.push((
+            task.as_str(),
+            cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(task, scope))?,
+        ));
     }
     let (replies, outcome) = cluster.call_for_each(requests.into_iter()).await;
     print_task_handles(cluster, &replies, outcome.is_err())?;
@@ -205,7 +204,7 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     let request = v1::ListTasksRequest {
         states: states.into_iter().map(i32::from).collect(),
         order: order.into(),
-        ..args.request.to_message(&cluster.request_scope(None)?).map_err(request_field_usage_error)?
+        ..cluster.build_request(None, |scope| args.request.to_message(scope))?
     };
     let is_wanted =
         |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
@@ -255,8 +254,7 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
 /// that got no run.
 pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> Result<(), CliError> {
     let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
-    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    let request = args.request.to_message(&args.task, &scope).map_err(request_field_usage_error)?;
+    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(&args.task, scope))?;
     let reply = client.task(&task).await?;
     let zone = (cluster.global.output != Format::Wide).then(|| task_time_zone(&reply));
     let before = request.before_unix_ms;

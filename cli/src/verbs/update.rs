@@ -4,7 +4,7 @@
 use super::{CommandContext, current_folder, document_context, revisions, tasks, warnings};
 use crate::args::UpdateTaskArgs;
 use crate::error::CliError;
-use crate::flags::{expand_file_references, usage_error};
+use crate::flags::expand_file_references;
 use crate::{output, view};
 use sched_client::{ClientError, v1};
 use sched_core::ids::{TaskId, TaskRef};
@@ -79,7 +79,7 @@ async fn read_change_write(
             let context = document_context(&folder, &base.namespace);
             match draft {
                 Some(draft) => edit(&base, draft, &context).map_err(CliError::usage_of("--edit"))?,
-                None => apply_changes(&base, &given, &args.unset, &context).map_err(usage_error)?,
+                None => apply_changes(&base, &given, &args.unset, &context)?,
             }
         };
         let update = sched_client::Update {

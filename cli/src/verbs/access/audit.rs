@@ -3,7 +3,6 @@
 use crate::args::Format;
 use crate::args::access::Audit;
 use crate::error::CliError;
-use crate::flags::request_field_usage_error;
 use crate::output;
 use crate::verbs::{CommandContext, PAGE_ITEMS};
 use crate::view::access as view;
@@ -60,8 +59,8 @@ impl Reader {
 }
 
 pub(in crate::verbs) async fn audit(cluster: &CommandContext, args: &Audit) -> Result<(), CliError> {
-    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    let since = InstantOrAge::optional_unix_ms(&args.since, "since", &scope).map_err(request_field_usage_error)?;
+    let since = cluster
+        .build_request(args.zone.tz.as_deref(), |scope| InstantOrAge::optional_unix_ms(&args.since, "since", scope))?;
     let parts = [v1::AuditPart::Cluster, v1::AuditPart::Tasks];
     let [mut changes, mut tasks] = parts.map(|part| Reader { part, from: 0, since });
     let has_limit = args.limit > 0 && !args.follow;
