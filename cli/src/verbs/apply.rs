@@ -9,7 +9,6 @@ use crate::error::{CliError, REFUSED};
 use crate::view::time::now;
 use crate::{input, output, view};
 use futures::{StreamExt as _, stream};
-use indicatif::{ProgressBar, ProgressStyle};
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{Schedule, format_approx_duration};
@@ -22,8 +21,6 @@ use std::path::Path;
 
 /// Maximum size of a task file, in bytes. This is enough for hundreds of thousands of tasks.
 const FILE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Minimum number of tasks for which a progress bar is shown.
-const PROGRESS_BAR_TASKS_MIN: usize = 100;
 /// Maximum number of rejections to print individually. Further rejections are only counted.
 const REJECTIONS_PRINTED_MAX: usize = 20;
 /// Maximum number of concurrent `Apply` calls. The leader can batch concurrent calls into one Raft log entry.
@@ -112,7 +109,6 @@ async fn submit(
     submissions: &[Submission],
     rejections: &mut RejectionPrinter,
 ) -> Result<Vec<AppliedTaskView>, CliError> {
-    let progress = progress_bar(submissions.len());
     // If tasks depend on each other, send one call at a time, so that upstream tasks exist first.
     let is_chained = |submission: &Submission| !prerequisites(&submission.spec).is_empty();
     let (batch, concurrent) = if submissions.iter().any(is_chained) {
@@ -136,18 +132,13 @@ async fn submit(
             Ok(task) => accepted.push((submission, task)),
             // Stop if the cluster is unreachable, because each remaining task would wait for its own deadline and then fail the same way.
             Err(error) if error.is_unreachable() => {
-                progress.finish_and_clear();
                 let done =
                     format!("{}: {} of {} tasks are in, then", rejections.name, accepted.len(), submissions.len());
                 return Err(CliError::About(done, Box::new(error)));
             }
-            Err(error) => {
-                progress.suspend(|| rejections.report(index, &submission.spec, &error));
-            }
+            Err(error) => rejections.report(index, &submission.spec, &error),
         }
-        progress.inc(1);
     }
-    progress.finish_and_clear();
     add_next_occurrences(cluster, &mut accepted).await;
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
 }
@@ -252,18 +243,6 @@ fn parse_submissions(
     let mut submissions: Vec<Option<Submission>> = submissions.into_iter().map(Some).collect();
     let in_order = order.iter().filter_map(|place| submissions[*place].take()).collect();
     Ok((in_order, order.iter().map(|place| place + 1).collect()))
-}
-
-fn progress_bar(tasks: usize) -> ProgressBar {
-    if tasks < PROGRESS_BAR_TASKS_MIN {
-        return ProgressBar::hidden();
-    }
-    // The bar is drawn on standard error, and only if standard error is a terminal.
-    let bar = ProgressBar::new(tasks as u64);
-    match ProgressStyle::with_template("{pos}/{len} tasks {wide_bar} {per_sec}, {eta} left") {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    }
 }
 
 /// Sends a rejected submission again as an `Apply` call, if a task with the same name may already exist. A submission that was rejected as

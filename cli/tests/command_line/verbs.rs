@@ -205,7 +205,7 @@ async fn large_file_is_submitted_in_batches() {
     let text: String =
         (0..2_500).map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n")).collect();
     let ran = run_with_input(&cluster, "-o json enqueue -f -", text.as_bytes()).await;
-    assert_eq!(ran.stderr, "", "no bar without a terminal");
+    assert_eq!(ran.stderr, "");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
     assert_eq!(json.as_array().expect("a list").len(), 2_500);
     assert!(cluster.received_calls().len() <= 4, "{:?}", cluster.received_calls().len());
