@@ -15,7 +15,7 @@ pub(crate) mod sso;
 pub(crate) mod step;
 
 pub(crate) use definitions::{ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTaskArgs};
-pub(crate) use import::{Import, ImportArgs, ImportVerb, KubernetesJobRunMode, SourceSystem};
+pub(crate) use import::{Import, ImportArgs, ImportVerb, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb};
 pub(crate) use runs::{

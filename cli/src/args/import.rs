@@ -46,8 +46,8 @@ pub(crate) struct Import {
     #[arg(long = "system", conflicts_with = "user", requires = "paths")]
     pub(crate) is_of_system: bool,
     /// For kubernetes: run each Job in Kubernetes, or as a container on a worker's machine [default: job]
-    #[arg(long = "as", value_name = "WHAT")]
-    pub(crate) carrier: Option<KubernetesJobRunMode>,
+    #[arg(long = "as", value_name = "WHAT", value_parser = ["job", "container"])]
+    pub(crate) carrier: Option<String>,
     /// IANA time zone for schedules without a zone [default: this machine's; for kubernetes UTC]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
@@ -82,13 +82,4 @@ pub(crate) enum SourceSystem {
     Systemd,
     /// Manifests of CronJobs
     Kubernetes,
-}
-
-/// See [`Import::carrier`].
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum KubernetesJobRunMode {
-    /// A Kubernetes Job
-    Job,
-    /// A Docker or Podman container
-    Container,
 }

@@ -15,6 +15,7 @@ use sched_core::schedule::{Schedule, format_approx_duration};
 use sched_core::task::TaskSpec;
 use sched_core::text::decode_text_with_bom;
 use sched_document::view::AppliedTaskView;
+use sched_document::{Context, Document};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -45,21 +46,29 @@ pub(super) struct ApplyOptions {
 }
 
 pub(super) async fn apply(cluster: &CommandContext, file: &Path, args: &Enqueue) -> Result<(), CliError> {
-    let (name, text) = read_file(file)?;
+    let (name, bytes) = input::read_file_or_stdin(file, FILE_BYTES_MAX)?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(CliError::Usage(format!("{name}: is larger than {FILE_BYTES_MAX} bytes; split it")));
+    }
+    let bytes = decode_text_with_bom(&bytes);
+    let text = str::from_utf8(&bytes).map_err(CliError::usage_of(format!("{name}: is not UTF-8")))?;
+    let documents = sched_document::read(&name, text).map_err(CliError::Usage)?;
+    let folder = current_folder()?.join(file.parent().unwrap_or(Path::new("")));
     let changes =
         ApplyOptions { dry_run: args.dry_run, prune: args.prune.clone(), wait: args.wait, ..Default::default() };
-    apply_text(cluster, file, name, &text, &changes).await
+    apply_documents(cluster, &folder, name, &documents, &changes).await
 }
 
-/// Creates or updates the tasks that `text` describes. `name` identifies the source of the text in messages.
-pub(super) async fn apply_text(
+/// Creates or updates tasks. `name` identifies their source in messages, and relative paths start at `folder`.
+pub(super) async fn apply_documents(
     cluster: &CommandContext,
-    file: &Path,
+    folder: &Path,
     name: String,
-    text: &str,
+    documents: &[Document],
     args: &ApplyOptions,
 ) -> Result<(), CliError> {
-    let (submissions, numbers) = parse_submissions(cluster, file, &name, text)?;
+    let (submissions, numbers) =
+        parse_submissions(&name, documents, &document_context(folder, cluster.global.namespace()))?;
     let mut rejections = RejectionPrinter { name, numbers, told: 0 };
     let mut applied = if args.dry_run {
         dry_run(cluster, &submissions, &mut rejections).await?
@@ -190,33 +199,17 @@ async fn find_tasks_to_prune(
     Ok(surplus)
 }
 
-/// Reads the file, or standard input for `-`.
-fn read_file(file: &Path) -> Result<(String, String), CliError> {
-    let (name, bytes) = input::read_file_or_stdin(file, FILE_BYTES_MAX)?;
-    let problem = |what: String| CliError::Usage(format!("{name}: {what}"));
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(problem(format!("is larger than {FILE_BYTES_MAX} bytes; split it")));
-    }
-    let text = String::from_utf8(decode_text_with_bom(&bytes).into_owned())
-        .map_err(|error| problem(format!("is not UTF-8: {error}")))?;
-    Ok((name, text))
-}
-
 /// Parses the tasks in a file. Returns one submission per task, with upstream tasks first, and the position of each task in the file. Fails
 /// if any task is invalid.
 fn parse_submissions(
-    cluster: &CommandContext,
-    file: &Path,
     name: &str,
-    text: &str,
+    documents: &[Document],
+    context: &Context<'_>,
 ) -> Result<(Vec<Submission>, Vec<usize>), CliError> {
-    let folder = current_folder()?.join(file.parent().unwrap_or(Path::new("")));
-    let context = document_context(&folder, cluster.global.namespace());
-    let documents = sched_document::read(name, text).map_err(CliError::Usage)?;
     let mut submissions = Vec::with_capacity(documents.len());
     let mut names = BTreeMap::new();
     for (index, document) in documents.iter().enumerate() {
-        let task = document.to_task(&context).map_err(|problem| {
+        let task = document.to_task(context).map_err(|problem| {
             let called = document.text("name").map(|name| format!(" ({name})")).unwrap_or_default();
             CliError::Usage(format!("{name}, task {}{called}: {problem}", index + 1))
         })?;

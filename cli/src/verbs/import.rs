@@ -1,7 +1,7 @@
 //! `import`: converts the jobs of other schedulers to tasks.
 
 use super::{CommandContext, apply, document_context, find_zone};
-use crate::args::{GlobalOptions, Import, KubernetesJobRunMode, PruneSelector, SourceSystem, value_name};
+use crate::args::{GlobalOptions, Import, PruneSelector, SourceSystem, value_name};
 use crate::error::CliError;
 use crate::table::Table;
 use crate::view::time::{ZONES, format_in_zone, now};
@@ -19,20 +19,6 @@ use std::path::Path;
 
 /// Maximum width of a schedule description in the table. A longer description is repeated in full below the table.
 const SCHEDULE_CHARS_MAX: usize = 60;
-
-/// Pairs of a source system and a description. The description lists the changes in behaviour that affect every job imported from that
-/// system. `tests/import/` checks that there are no further differences.
-const COMMON_DIFFERENCES: [(&str, &str); 2] = [
-    (
-        "crontab",
-        "As under cron, what a job prints is news: it is mailed, and your channels get it once.\n\
-         An exit code without output is no failure. Commands also get USER and SCHED_*.\n",
-    ),
-    (
-        "systemd",
-        "Each task starts its service through systemd, on the machine that has it. Services get no TRIGGER_*.\n",
-    ),
-];
 
 /// Why the job of a package is not imported. The plan lists all of them in one line.
 const OF_PACKAGE: &str = "stay with their packages, unless you name their files";
@@ -88,7 +74,6 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         warn_of_overwritten_fields(name, &stored, document);
     }
     let without_task = jobs.iter().filter(|job| job.task.is_none());
-    let text = serde_json::to_string(&documents).map_err(CliError::usage)?;
     let changes = apply::ApplyOptions {
         dry_run: !args.apply,
         // Some jobs still exist in the old system but are skipped by this import, such as suspended jobs. If an earlier import created a
@@ -100,7 +85,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         prune: args.prune.then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), value_name(args.system))),
         wait: false,
     };
-    apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
+    apply::apply_documents(cluster, &super::current_folder()?, "import".to_owned(), &documents, &changes).await
 }
 
 /// Names the fields of a stored task that lose their values, because an operator may have set them since the last import.
@@ -168,13 +153,11 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         None if args.system == SourceSystem::Crontab => detect_cron_dialect()?,
         None => Dialect::Debian,
     };
-    let carrier = match args.carrier {
-        Some(_) if args.system != SourceSystem::Kubernetes => {
-            return Err(CliError::usage("--as: means something only for kubernetes"));
-        }
-        Some(KubernetesJobRunMode::Container) => CronJobAction::Container,
-        Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
-    };
+    if args.carrier.is_some() && args.system != SourceSystem::Kubernetes {
+        return Err(CliError::usage("--as: means something only for kubernetes"));
+    }
+    let carrier =
+        if args.carrier.as_deref() == Some("container") { CronJobAction::Container } else { CronJobAction::Job };
     let files = sources::read(args, dialect)?;
     let zone = match &args.tz {
         Some(zone) => find_zone(zone).map(|_| zone.clone())?,
@@ -318,15 +301,18 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
         without.push(format!("  {} jobs {OF_PACKAGE}: {}\n", of_packages.len(), Vec::from_iter(files).join(" ")));
     }
     let head = if without.is_empty() { "" } else { "\nNot imported:\n" };
-    let mut tasks = jobs.iter().filter_map(|job| job.task.as_ref());
-    let once = if tasks.any(|task| task.policy.get("delivery") == Some("at-most-once")) {
-        "\nAs there, each occurrence starts at most once.\n"
-    } else {
-        ""
+    // These differences affect every job of a system. `tests/import/` checks that there are no others.
+    let common = match jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL)).map(String::as_str) {
+        Some("crontab") => {
+            "As under cron, what a job prints is news: it is mailed, and your channels get it once.\n\
+             An exit code without output is no failure. Commands also get USER and SCHED_*.\n"
+        }
+        Some("systemd") => {
+            "Each task starts its service through systemd, on the machine that has it. Services get no TRIGGER_*.\n"
+        }
+        _ => "",
     };
-    let first = jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL));
-    let common = COMMON_DIFFERENCES.iter().find(|(system, _)| first.is_some_and(|first| first == system));
-    let common = common.map_or("", |(_, text)| text);
+    let once = if common.is_empty() { "" } else { "\nAs there, each occurrence starts at most once.\n" };
     format!("{}{once}{common}{details}{head}{}", table.render(), without.concat())
 }
 
