@@ -26,7 +26,6 @@ pub(crate) use runs::{
 use crate::flags::{
     RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, flag_fields, parse_integer, parse_key_value,
 };
-use clap::builder::PossibleValuesParser;
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 use sched_document::{ACTION_FIELDS, SCHEDULE_FIELDS, name, request};
 use sched_manual::short_help;
@@ -506,7 +505,7 @@ pub(crate) struct NextOccurrencesArgs {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
     /// Explain an expression of another system; see docs/guides/moving-in.md
-    #[arg(long, value_name = "SYSTEM", value_parser = source_system_parser(), requires = "expression", conflicts_with_all = ["explain", "name"])]
+    #[arg(long, value_name = "SYSTEM", value_parser = sched_import::Dialect::NAMES.to_vec(), requires = "expression", conflicts_with_all = ["explain", "name"])]
     #[arg(conflicts_with_all = flag_fields(true).map(|field| field.name.as_str()).filter(|id| *id != name::SCHEDULE_TZ))]
     pub(crate) from: Option<String>,
     /// With --from: the expression
@@ -524,11 +523,6 @@ pub(crate) struct NextOccurrencesArgs {
     /// Number of occurrences to show
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = parse_count)]
     pub(crate) count: u32,
-}
-
-/// Returns the possible values of [`NextOccurrencesArgs::from`].
-fn source_system_parser() -> PossibleValuesParser {
-    PossibleValuesParser::new(sched_import::Dialect::NAMES.iter().copied())
 }
 
 #[derive(Subcommand, Debug)]

@@ -14,7 +14,7 @@ use crate::expression::{Context, Expression};
 
 /// A scheduler or library whose schedule expressions the importer can parse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, strum::EnumString, strum::VariantNames)]
-#[strum(serialize_all = "kebab-case", parse_err_ty = String, parse_err_fn = unknown_dialect_message)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Dialect {
     /// Vixie cron of Debian and Ubuntu.
     Debian,
@@ -45,10 +45,6 @@ pub enum Dialect {
 impl Dialect {
     /// The names of all dialects on the command line.
     pub const NAMES: &[&str] = <Self as strum::VariantNames>::VARIANTS;
-}
-
-fn unknown_dialect_message(text: &str) -> String {
-    format!("{text:?} is not a known system; expected one of {}", Dialect::NAMES.join(", "))
 }
 
 /// Translates a schedule expression from another system, following that system's rules.

@@ -149,7 +149,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(_) if args.system != SourceSystem::Crontab => {
             return Err(CliError::usage("--from: means something only for crontabs"));
         }
-        Some(from) => from.parse().map_err(CliError::Usage)?,
+        Some(from) => from.parse().map_err(CliError::usage)?,
         None if args.system == SourceSystem::Crontab => detect_cron_dialect()?,
         None => Dialect::Debian,
     };

@@ -5,7 +5,7 @@ use super::{CommandContext, document_context, find_zone, parse_instant_flag};
 use crate::args::{Format, NextOccurrencesArgs};
 use crate::error::CliError;
 use crate::output;
-use crate::view::time::{ZONES, format_in_zone, format_occurrence, localize_instants, now};
+use crate::view::time::{ZONES, format_in_zone, format_occurrence, localize_instants};
 use sched_core::Timestamp;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::task::validate;
@@ -38,10 +38,13 @@ pub(super) fn print_next_occurrences(
     args: &NextOccurrencesArgs,
     calendars: &Calendars,
 ) -> Result<(), CliError> {
-    if let Some(from) = &args.from {
-        return explain_expression(format, from, args);
-    }
     let (input, context) = (&args.schedule.0, document_context(Path::new(""), "default"));
+    let tz = input.text(name::SCHEDULE_TZ);
+    let zone = tz.unwrap_or("UTC");
+    let after = args.after.as_ref().map_or(Ok(context.now), |after| parse_instant_flag("--after", after, tz))?;
+    if let Some(from) = &args.from {
+        return explain_expression(format, from, args, zone, after);
+    }
     input.check()?;
     let schedule = input.schedule(&context)?;
     let recurrence = Recurrence::compile(&schedule, &args.name, &*ZONES);
@@ -51,12 +54,7 @@ pub(super) fn print_next_occurrences(
     if let Some(problem) = open.reason_cannot_move_to_open_day(context.now) {
         return Err(CliError::Usage(format!("--on-closed: {problem}")));
     }
-    let after = match &args.after {
-        Some(after) => parse_instant_flag("--after", after, input.text(name::SCHEDULE_TZ))?,
-        None => context.now,
-    };
     let (times, gave_up) = next_occurrences(&open, after, args.count);
-    let zone = input.text(name::SCHEDULE_TZ).unwrap_or("UTC");
     if args.explain {
         let meaning = explain(&schedule, &args.name, &*ZONES).map_err(CliError::usage)?;
         let explained = ScheduleExplanation::new(&schedule, &recurrence, after, meaning, times.clone());
@@ -118,17 +116,17 @@ struct ExpressionExplanation {
 }
 
 /// Explains a schedule expression that is written for another scheduler.
-fn explain_expression(format: Format, from: &str, args: &NextOccurrencesArgs) -> Result<(), CliError> {
-    let tz = args.schedule.0.text(name::SCHEDULE_TZ);
-    let zone = tz.unwrap_or("UTC");
+fn explain_expression(
+    format: Format,
+    from: &str,
+    args: &NextOccurrencesArgs,
+    zone: &str,
+    after: Timestamp,
+) -> Result<(), CliError> {
     find_zone(zone)?;
-    let after = match &args.after {
-        Some(after) => parse_instant_flag("--after", after, tz)?,
-        None => now(),
-    };
     let context = Context { zones: &*ZONES, zone, now: after };
     let text = args.expression.as_deref().unwrap_or_default();
-    let dialect: Dialect = from.parse().map_err(CliError::Usage)?;
+    let dialect: Dialect = from.parse().map_err(CliError::usage)?;
     let read = sched_import::translate_expression(dialect, text, &context).map_err(|problem| {
         let what = match problem {
             TranslationError::Refused(_) => "is refused there: ",
