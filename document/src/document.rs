@@ -82,11 +82,9 @@ impl Document {
         }
     }
 
-    /// Adds items to a field.
-    fn extend(&mut self, field: &'static Field, items: Vec<String>) {
-        if !items.is_empty() {
-            self.texts.entry(&field.name).or_default().extend(items);
-        }
+    /// Adds an item to a field.
+    fn push(&mut self, name: &'static str, item: String) {
+        self.texts.entry(name).or_default().push(item);
     }
 
     /// Sets a field from bytes, which need not be UTF-8.
@@ -102,18 +100,12 @@ impl Document {
     /// Merges `over` into this document. Mappings and headers are merged key by key. Any other field is replaced.
     pub(crate) fn merge(&mut self, over: &Document) {
         for (name, items) in &over.texts {
-            let mut all = Vec::new();
             if *name == name::ACTION_HEADER || field(name).is_some_and(|field| field.form == ValueKind::Map) {
-                let key = |item: &String| match *name {
-                    name::ACTION_HEADER => item.split(':').next().unwrap_or_default().trim().to_ascii_lowercase(),
-                    _ => item.split('=').next().unwrap_or_default().to_owned(),
-                };
-                let is_kept = |item: &&String| !items.iter().any(|new| key(new) == key(item));
-                all.extend(self.list(name).iter().filter(is_kept).cloned());
+                self.remove_keys(name, items);
+                self.texts.entry(name).or_default().extend_from_slice(items);
+            } else {
+                self.write_field(name, items);
             }
-            all.extend(items.iter().cloned());
-            self.bytes.remove(name);
-            self.texts.insert(name, all);
         }
         for (name, bytes) in &over.bytes {
             self.texts.remove(name);
@@ -121,36 +113,36 @@ impl Document {
         }
     }
 
-    /// Removes each plain environment variable or header that the document `over` sets as a secret. Likewise, removes each secret variable
-    /// or header that `over` sets as a plain value.
-    pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
-        let key = |name: &str, item: &String| {
-            if name.ends_with("env") {
-                item.split('=').next().unwrap_or_default().to_owned()
-            } else {
+    /// Removes the items of a mapping, or the headers, that have the key of one of `items`.
+    fn remove_keys(&mut self, name: &str, items: &[String]) {
+        let key = |item: &String| {
+            if name.ends_with("header") {
                 // Header names are case-insensitive.
                 item.split(['=', ':']).next().unwrap_or_default().trim().to_ascii_lowercase()
+            } else {
+                item.split('=').next().unwrap_or_default().to_owned()
             }
         };
-        for (given, instead) in [
+        let keys: Vec<String> = items.iter().map(key).collect();
+        let mut kept = self.list(name).to_vec();
+        kept.retain(|item| !keys.contains(&key(item)));
+        self.write_field(name, kept);
+    }
+
+    /// Removes each plain variable, header or input that the document `over` sets as a secret, and the other way round.
+    pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
+        for (plain, secret) in [
             (name::ACTION_ENV, name::ACTION_SECRET_ENV),
-            (name::ACTION_SECRET_ENV, name::ACTION_ENV),
             (name::ACTION_HEADER, name::ACTION_SECRET_HEADER),
-            (name::ACTION_SECRET_HEADER, name::ACTION_HEADER),
-        ] {
-            let keys: Vec<String> = over.list(given).iter().map(|item| key(given, item)).collect();
-            let is_kept = |item: &&String| !keys.contains(&key(instead, item));
-            let kept: Vec<String> = self.list(instead).iter().filter(is_kept).cloned().collect();
-            self.write_field(instead, kept);
-        }
-        for (given, instead) in [
             (name::ACTION_STDIN, name::ACTION_SECRET_INPUT),
             (name::ACTION_BODY, name::ACTION_SECRET_INPUT),
-            (name::ACTION_SECRET_INPUT, name::ACTION_STDIN),
-            (name::ACTION_SECRET_INPUT, name::ACTION_BODY),
         ] {
-            if let Some(field) = field(instead).filter(|_| over.has(given)) {
-                self.set(field, Vec::new());
+            for (given, instead) in [(plain, secret), (secret, plain)] {
+                if secret != name::ACTION_SECRET_INPUT {
+                    self.remove_keys(instead, over.list(given));
+                } else if over.has(given) {
+                    self.retain(|field| field.name != instead);
+                }
             }
         }
     }
@@ -195,9 +187,7 @@ impl Document {
                 ),
             ));
         };
-        let is_kept = |item: &&String| item.split('=').next() != Some(key);
-        let kept = self.list(&field.name).iter().filter(is_kept).cloned().collect();
-        self.set(field, kept);
+        self.remove_keys(&field.name, &[key.to_owned()]);
         Ok(())
     }
 }
@@ -373,8 +363,9 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
                 if self.document.has(&name) && !field.form.is_list() {
                     return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
                 }
-                let items = map.next_value_seed(FieldValueVisitor { form: &field.form, in_list: false })?;
-                self.document.extend(field, items);
+                for item in map.next_value_seed(FieldValueVisitor { form: &field.form, in_list: false })? {
+                    self.document.push(&field.name, item);
+                }
             } else if fields().iter().any(|field| field.name.starts_with(&prefix)) {
                 map.next_value_seed(SectionVisitor { document: self.document, prefix: &prefix, tasks: None })?;
             } else if let Some(tasks) = self.tasks.as_mut().filter(|_| key == TASKS_KEY) {
@@ -406,24 +397,18 @@ impl SectionVisitor<'_> {
                 if self.document.has(name::ACTION_SECRET_INPUT) {
                     return Err(de::Error::custom("`input` is given twice, in two ways"));
                 }
-                self.push(name::ACTION_SECRET_INPUT, secret);
+                self.document.push(name::ACTION_SECRET_INPUT, secret);
                 return Ok(true);
             }
             _ => return Ok(false),
         };
         for (key, value) in map.next_value_seed(SecretMapVisitor)? {
             match value {
-                SecretOrText::Text(text) => self.push(texts, format!("{key}{separator}{text}")),
-                SecretOrText::Secret(secret) => self.push(secrets, format!("{key}={secret}")),
+                SecretOrText::Text(text) => self.document.push(texts, format!("{key}{separator}{text}")),
+                SecretOrText::Secret(secret) => self.document.push(secrets, format!("{key}={secret}")),
             }
         }
         Ok(true)
-    }
-
-    fn push(&mut self, name: &str, item: String) {
-        if let Some(field) = field(name) {
-            self.document.extend(field, vec![item]);
-        }
     }
 }
 
