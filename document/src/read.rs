@@ -50,25 +50,15 @@ fn read_with_alias_policy(name: &str, text: &str, aliases: AliasPolicy) -> Resul
     {
         return Ok(tasks);
     }
-    let mut tasks = Vec::new();
-    for document in yaml::parse_documents::<Tasks>(text, aliases) {
-        tasks.extend(
-            document
-                .map_err(|error| {
-                    format_error_with_location(name, tasks.len(), &error) + cron_quoting_hint(text, &error)
-                })?
-                .0,
-        );
-    }
-    require_tasks(name, tasks)
+    let documents = yaml::parse_documents::<Tasks>(text, aliases).into_iter();
+    collect_tasks(
+        name,
+        documents.map(|read| read.map_err(|error| format!("{error}{}", cron_quoting_hint(text, &error)))),
+    )
 }
 
 fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {
-    let mut tasks = Vec::new();
-    for document in serde_json::Deserializer::from_str(text).into_iter::<Tasks>() {
-        tasks.extend(document.map_err(|error| format_error_with_location(name, tasks.len(), &error))?.0);
-    }
-    require_tasks(name, tasks)
+    collect_tasks(name, serde_json::Deserializer::from_str(text).into_iter::<Tasks>())
 }
 
 /// Error for JSON from the network that is not a valid task document.
@@ -178,18 +168,24 @@ fn reword_parser_error(error: &dyn fmt::Display) -> String {
         .replace("invalid type: sequence,", "found a list,")
 }
 
-fn require_tasks(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, String> {
+/// Joins the documents of a file. An error gets the file name and the number of tasks read so far. The parser's own message already has
+/// the line and, for YAML, the field.
+fn collect_tasks<E: fmt::Display>(
+    name: &str,
+    documents: impl Iterator<Item = Result<Tasks, E>>,
+) -> Result<Vec<Document>, String> {
+    let mut tasks = Vec::new();
+    for document in documents {
+        match document.map_err(|error| reword_parser_error(&error)) {
+            Ok(Tasks(more)) => tasks.extend(more),
+            Err(error) if tasks.is_empty() => return Err(format!("{name}: {error}")),
+            Err(error) => return Err(format!("{name}, after task {}: {error}", tasks.len())),
+        }
+    }
     if tasks.is_empty() {
         return Err(format!("{name}: holds no task; expected a mapping with schedule and action, or a list of them"));
     }
     Ok(tasks)
-}
-
-/// Prefixes an error with the file name and the number of tasks read so far. The parser's own message already has the line and, for YAML,
-/// the field.
-fn format_error_with_location(name: &str, read: usize, error: &dyn fmt::Display) -> String {
-    let error = reword_parser_error(error);
-    if read == 0 { format!("{name}: {error}") } else { format!("{name}, after task {read}: {error}") }
 }
 
 /// Returns a hint if an unquoted cron expression begins with `*` or `@`, which are special characters in YAML.
