@@ -3,7 +3,7 @@
 
 use super::export::belongs_to_application;
 use super::order::{prerequisites, sort_upstream_first};
-use super::{CommandContext, current_folder, document_context, runs, tasks, to_submission, warnings};
+use super::{CommandContext, TaskOrRun, current_folder, document_context, runs, tasks, to_submission, warnings};
 use crate::args::{Enqueue, PruneSelector};
 use crate::error::{CliError, REFUSED};
 use crate::view::time::now;
@@ -106,7 +106,7 @@ pub(super) async fn apply_documents(
     tasks::warn_about_live_runs(cluster, &ids).await;
     if args.wait {
         for task in applied.iter().filter(|task| !ids.contains(&task.task.id)) {
-            runs::wait_for_task(cluster, &TaskRef::Id(TaskId(task.task.id))).await?;
+            runs::wait_and_report(cluster, TaskOrRun::Task(TaskRef::Id(TaskId(task.task.id)))).await?;
         }
     }
     rejections.outcome()

@@ -1,6 +1,6 @@
 //! `enqueue`: submits one task that the flags describe, or all tasks in a file.
 
-use super::{CommandContext, apply, current_folder, document_context, runs, to_submission, warnings};
+use super::{CommandContext, TaskOrRun, apply, current_folder, document_context, runs, to_submission, warnings};
 use crate::args::Enqueue;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, replace_fields_with_flags};
@@ -42,7 +42,7 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     }
     warnings::print_from_node(cluster, [&handle]);
     if args.wait {
-        return runs::wait_for_task(cluster, &TaskRef::Id(TaskId(id))).await;
+        return runs::wait_and_report(cluster, TaskOrRun::Task(TaskRef::Id(TaskId(id)))).await;
     }
     Ok(())
 }

@@ -39,7 +39,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
         }
     }
     match run {
-        Some(run) if args.wait => wait_for_run(cluster, to_core_run_id(run)).await,
+        Some(run) if args.wait => wait_and_report(cluster, TaskOrRun::Run(to_core_run_id(run))).await,
         None if args.wait => Err(CliError::Failed(
             "the scheduler is shut down: the run waits in the spool until `schedcli start`".to_owned(),
         )),
@@ -325,56 +325,43 @@ async fn newest_run(cluster: &CommandContext, task: &TaskRef) -> Result<RunId, C
 
 pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<(), CliError> {
     let timeout = args.timeout.as_ref().map(|timeout| super::parse_duration_flag("--timeout", timeout)).transpose()?;
-    match cluster.resolve_task_or_run(&args.what).await? {
-        TaskOrRun::Run(run) => {
-            let waited = cluster.client.wait_run(run, timeout).await?;
-            if let Some(run) = &waited.run {
-                cluster.print(run, |run| format!("{}\n", State(run.state())))?;
-            }
-            check_run_outcome(&waited)
-        }
-        TaskOrRun::Task(task) => {
-            let waited = cluster.client.wait_task(&task, timeout).await?;
-            if let Some(task) = &waited.task {
-                cluster.print(task, |task| format!("{}\n", State(task.state())))?;
-            }
-            check_task_outcome(&waited)
-        }
+    let waited = wait_once(cluster, &cluster.resolve_task_or_run(&args.what).await?, timeout).await?;
+    if let Some(task) = &waited.task {
+        cluster.print(task, |task| format!("{}\n", State(task.state())))?;
+    } else if let Some(run) = &waited.run {
+        cluster.print(run, |run| format!("{}\n", State(run.state())))?;
+    }
+    check_wait_outcome(&waited)
+}
+
+/// Waits for the end of a task or run. The outcome has a task only if the subject is a task.
+async fn wait_once(
+    cluster: &CommandContext,
+    subject: &TaskOrRun,
+    timeout: Option<Duration>,
+) -> Result<WaitOutcome, ClientError> {
+    match subject {
+        TaskOrRun::Task(task) => cluster.client.wait_task(task, timeout).await,
+        TaskOrRun::Run(run) => cluster.client.wait_run(*run, timeout).await,
     }
 }
 
-/// Waits until a task that was just enqueued has ended. The outcome goes to standard error, because the command has already printed its
-/// result to standard output.
-pub(super) async fn wait_for_task(cluster: &CommandContext, task: &TaskRef) -> Result<(), CliError> {
-    let waited = wait_and_report_tries(|| cluster.client.wait_task(task, Some(TRY_POLL_INTERVAL))).await?;
-    if cluster.global.output.is_human_readable()
-        && let Some(task) = &waited.task
-    {
-        output::print_message(&format!("task {} is {}", task.id, State(task.state())));
-    }
-    check_task_outcome(&waited)
-}
-
-async fn wait_for_run(cluster: &CommandContext, run: RunId) -> Result<(), CliError> {
-    let waited = wait_and_report_tries(|| cluster.client.wait_run(run, Some(TRY_POLL_INTERVAL))).await?;
-    if cluster.global.output.is_human_readable()
-        && let Some(state) = waited.run.as_ref().map(v1::Run::state)
-    {
-        output::print_message(&format!("run {run} is {}", State(state)));
-    }
-    check_run_outcome(&waited)
-}
-
-/// Calls `wait` repeatedly until the task or run has ended. Whenever the run begins to wait for another attempt, prints the reason.
-async fn wait_and_report_tries<F>(wait: impl Fn() -> F) -> Result<WaitOutcome, ClientError>
-where
-    F: Future<Output = Result<WaitOutcome, ClientError>>,
-{
+/// Implements `--wait`. The outcome and the reason for each further attempt go to standard error, because the command has already printed
+/// its result to standard output.
+pub(super) async fn wait_and_report(cluster: &CommandContext, subject: TaskOrRun) -> Result<(), CliError> {
     let mut reported = 0;
     loop {
-        let waited = wait().await?;
+        let waited = wait_once(cluster, &subject, Some(TRY_POLL_INTERVAL)).await?;
         if waited.ended {
-            return Ok(waited);
+            match (&subject, &waited.task, &waited.run) {
+                _ if !cluster.global.output.is_human_readable() => {}
+                (TaskOrRun::Run(id), _, Some(run)) => {
+                    output::print_message(&format!("run {id} is {}", State(run.state())))
+                }
+                (_, Some(task), _) => output::print_message(&format!("task {} is {}", task.id, State(task.state()))),
+                _ => {}
+            }
+            return check_wait_outcome(&waited);
         }
         if let Some(run) = waited.run
             && matches!(run.pending(), v1::Pending::Delayed | v1::Pending::Suspended)
@@ -386,17 +373,11 @@ where
     }
 }
 
-fn check_task_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
-    let finished = waited.task.as_ref().is_some_and(|task| task.state() == v1::TaskState::Finished);
-    check_wait_outcome(waited, finished)
-}
-
-fn check_run_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
-    let finished = waited.run.as_ref().is_some_and(|run| run.state() == v1::RunState::Finished);
-    check_wait_outcome(waited, finished)
-}
-
-fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliError> {
+fn check_wait_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
+    let finished = match &waited.task {
+        Some(task) => task.state() == v1::TaskState::Finished,
+        None => waited.run.as_ref().is_some_and(|run| run.state() == v1::RunState::Finished),
+    };
     if waited.ended && finished {
         return Ok(());
     }
