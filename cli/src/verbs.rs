@@ -401,6 +401,11 @@ impl CommandContext {
         (replies, outcome)
     }
 
+    /// Fetches the task that an argument names.
+    async fn fetch_task(&self, word: &str) -> Result<v1::Task, ClientError> {
+        Ok(self.client.task(&self.task_ref(word)).await?.task.unwrap_or_default())
+    }
+
     /// Fetches a task, if it exists.
     async fn find_task(&self, task: &TaskRef) -> Result<Option<v1::Task>, ClientError> {
         match self.client.task(task).await {
@@ -422,8 +427,7 @@ impl CommandContext {
         if let Some((name, number)) = word.rsplit_once(':')
             && let Ok(number) = number.parse()
         {
-            let task = self.client.task(&self.task_ref(name)).await?.task.unwrap_or_default();
-            let task = TaskId(task.id);
+            let task = TaskId(self.fetch_task(name).await?.id);
             return Ok(TaskOrRun::Run(RunId::new(task, number)));
         }
         Ok(TaskOrRun::Task(self.task_ref(word)))

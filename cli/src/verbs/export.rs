@@ -108,7 +108,7 @@ pub(super) async fn fetch_active_tasks(
 async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
     let mut tasks: Vec<v1::Task> = Vec::with_capacity(words.len());
     for word in words {
-        let task = cluster.client.task(&cluster.task_ref(word)).await?.task.unwrap_or_default();
+        let task = cluster.fetch_task(word).await?;
         if !tasks.iter().any(|known| known.id == task.id) {
             tasks.push(task);
         }

@@ -11,7 +11,7 @@ use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::localize_instants};
 use futures::StreamExt as _;
 use sched_client::{ClientError, WaitOutcome, v1};
-use sched_core::ids::{RunId, TaskId, TaskRef};
+use sched_core::ids::{RunId, TaskId};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::{Instant, State, answer_to_json, decode_task_spec, format_run_id};
@@ -28,8 +28,8 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
     cluster.print_one(&reply, format_run_handles)?;
     let v1::RunReply { run, warnings, .. } = reply;
     if cluster.global.output.is_human_readable()
-        && let Ok(reply) = cluster.client.task(&task).await
-        && let Some(spec) = reply.task.as_ref().and_then(decode_task_spec)
+        && let Ok(task) = cluster.fetch_task(&args.task).await
+        && let Some(spec) = decode_task_spec(&task)
     {
         if spec.policy.get("needs").is_some() {
             output::print_message("schedcli: a manual run does not wait for the tasks of --needs, and gets no inputs");
@@ -247,7 +247,12 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<()
 pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), CliError> {
     let run = match cluster.resolve_task_or_run(&args.run).await? {
         TaskOrRun::Run(run) => run,
-        TaskOrRun::Task(task) => newest_run(cluster, &task).await?,
+        TaskOrRun::Task(_) => match cluster.fetch_task(&args.run).await? {
+            v1::Task { id, newest_run: 0, .. } => {
+                return Err(CliError::NotFound(format!("task {id} has had no run yet")));
+            }
+            task => RunId::new(TaskId(task.id), task.newest_run),
+        },
     };
     let run = match &args.worker {
         Some(worker) => child_on_worker(cluster, run, worker).await?,
@@ -313,14 +318,6 @@ async fn child_on_worker(cluster: &CommandContext, parent: RunId, worker: &str) 
     child
         .map(to_core_run_id)
         .ok_or_else(|| CliError::NotFound(format!("run {parent} has no child on worker {worker:?}")))
-}
-
-async fn newest_run(cluster: &CommandContext, task: &TaskRef) -> Result<RunId, CliError> {
-    let task = cluster.client.task(task).await?.task.unwrap_or_default();
-    if task.newest_run == 0 {
-        return Err(CliError::NotFound(format!("task {} has had no run yet", task.id)));
-    }
-    Ok(RunId::new(TaskId(task.id), task.newest_run))
 }
 
 pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<(), CliError> {

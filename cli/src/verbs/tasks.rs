@@ -84,8 +84,8 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
     // Parse the time in UTC first, so that invalid input fails before the cluster is asked for the task's zone.
     let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
     if args.request.at.is_some() && args.tz.is_none() {
-        let task = cluster.client.task(&cluster.task_ref(&args.task)).await?.task;
-        to = in_zone(task.as_ref().and_then(decode_task_spec).as_ref().and_then(|spec| spec.time_zone()))?;
+        let task = cluster.fetch_task(&args.task).await?;
+        to = in_zone(decode_task_spec(&task).as_ref().and_then(|spec| spec.time_zone()))?;
     }
     let handle = cluster.client.call(to).await?;
     cluster.print_one(&handle, view::format_task_handles)
@@ -219,13 +219,6 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     cluster.print(&tasks, |tasks| view::format_task_table(tasks, cluster.global.output == Format::Wide, args.by_host))
 }
 
-/// Returns the name of the task's time zone. An empty string means UTC.
-fn task_time_zone(reply: &v1::GetTaskReply) -> String {
-    let spec = reply.task.as_ref().and_then(decode_task_spec);
-    let zone = spec.as_ref().and_then(|spec| spec.time_zone());
-    zone.unwrap_or_default().to_owned()
-}
-
 pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Result<(), CliError> {
     let (client, format) = (&cluster.client, cluster.global.output);
     let named = cluster.resolve_task_or_run(&args.what).await?;
@@ -238,7 +231,7 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
     let zone = match &named {
         _ if format != Format::Table => None,
         // Only `Explain` finds a dequeued task by its name.
-        TaskOrRun::Task(task) => client.task(task).await.ok().as_ref().map(task_time_zone),
+        TaskOrRun::Task(_) => cluster.fetch_task(&args.what).await.ok().map(|task| v1::TaskReply::from(&task).zone),
         TaskOrRun::Run(run) => client.run(*run).await?.run.map(|run| run.zone),
     };
     output::print_data(format, &lines, |lines| {
@@ -256,7 +249,7 @@ pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> 
     let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
     let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(&args.task, scope))?;
     let reply = client.task(&task).await?;
-    let zone = (cluster.global.output != Format::Wide).then(|| task_time_zone(&reply));
+    let zone = reply.task.filter(|_| cluster.global.output != Format::Wide).map(|task| v1::TaskReply::from(&task).zone);
     let before = request.before_unix_ms;
     let outcomes = client.call(request).await?;
     if outcomes.is_cut {

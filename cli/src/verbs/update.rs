@@ -59,9 +59,8 @@ async fn read_change_write(
 ) -> Result<(), CliError> {
     let folder = current_folder()?;
     let given = expand_file_references(&args.task.0, &folder)?;
-    let named = cluster.task_ref(&args.id);
     for attempt in 1.. {
-        let task = cluster.client.task(&named).await?.task.unwrap_or_default();
+        let task = cluster.fetch_task(&args.id).await?;
         let Some(stored) = decode_task_spec(&task) else {
             return Err(CliError::Usage(format!(
                 "task {} has a form that this release does not know; it cannot change it",
