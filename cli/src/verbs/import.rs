@@ -323,12 +323,10 @@ fn to_one_line(text: &str) -> String {
 
 /// Formats a list of instants in a time zone. Only the first instant includes the year.
 fn format_times(times: &[Timestamp], zone: &str) -> String {
-    let clock = |at: &Timestamp| {
-        let text = format_in_zone(*at, zone);
+    let clock = |(number, at): (usize, &Timestamp)| {
         // Keep date and time, and drop the weekday and the zone.
-        text.split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ")
+        let text = Vec::from_iter(format_in_zone(*at, zone).split(' ').skip(1).take(2)).join(" ");
+        if number == 0 { text } else { text[5..].to_owned() }
     };
-    let texts: Vec<String> = times.iter().map(clock).collect();
-    let short = texts.iter().enumerate().map(|(number, text)| if number == 0 { text } else { &text[5..] });
-    short.collect::<Vec<&str>>().join(", ")
+    Vec::from_iter(times.iter().enumerate().map(clock)).join(", ")
 }

@@ -81,19 +81,13 @@ pub(crate) fn localize_instants(text: &str, zone: &str) -> String {
 
 /// Writes a length of time in its two largest units: `2m10s`, `3d4h`, `250ms`.
 pub(crate) fn format_duration(ms: u64) -> String {
-    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
-    let first = units.iter().position(|(_, unit)| ms >= *unit).unwrap_or(units.len() - 1);
-    let mut left = ms;
-    let mut text = String::new();
-    for (name, unit) in units[first..].iter().take(2) {
-        let count = left / unit;
-        left %= unit;
-        // Show milliseconds only for durations below one second.
-        if text.is_empty() || (count > 0 && *name != "ms") {
-            text.push_str(&format!("{count}{name}"));
-        }
-    }
-    text
+    let precision_ms = match ms {
+        0..1000 => return format!("{ms}ms"),
+        1000..3_600_000 => 1000,
+        3_600_000..86_400_000 => 60_000,
+        _ => 3_600_000,
+    };
+    sched_core::schedule::format_duration(ms - ms % precision_ms)
 }
 
 /// Formats the time that has passed since an instant.
