@@ -6,7 +6,7 @@
 use crate::table::{Table, escape_line};
 use sched_core::task::POLICIES;
 use sched_core::text::{mask_passwords, shortened_to};
-use sched_document::view::{AppliedTaskView, TaskDetails};
+use sched_document::view::{AppliedTaskView, TaskDetails, list_occurrences_newest_first};
 use sched_document::{Document, fields, name};
 use sched_proto::show::{Condition, State, decode_task_spec, next_run_time};
 use sched_proto::v1;
@@ -187,17 +187,8 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
     text.push_str(&format_extra_fields(details, &handle.zone));
     if !details.ledger.is_empty() {
         text.push('\n');
-        text.push_str(&Table::format(["AT", "FACT", "FIRST", "LAST", "COUNT", "REASON"], &details.ledger, |line| {
-            let occurrence = |unix_ms: i64| time::format_occurrence(unix_ms.into(), &handle.zone);
-            [
-                occurrence(line.at_unix_ms),
-                State(line.fact()).to_string(),
-                or_dash(line.first_unix_ms.map(occurrence)),
-                or_dash(line.last_unix_ms.map(occurrence)),
-                line.count.to_string(),
-                time::localize_instants(&line.reason, &handle.zone),
-            ]
-        }));
+        let lines = list_occurrences_newest_first(Vec::new(), details.ledger.clone(), &Default::default(), None);
+        text.push_str(&occurrence_table(&lines, Some(&handle.zone)));
     }
     text
 }
