@@ -6,11 +6,8 @@
 //! A document that arrives over the network is JSON. Its errors report the field's path separately from the message.
 
 use crate::document::{Document, SectionVisitor, TASKS_KEY};
-use crate::field::{ValueKind, field};
 use crate::yaml::{self, AliasPolicy};
 use sched_core::Rejection;
-use sched_core::text::truncate_for_message;
-use sched_proto::v1;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor};
@@ -112,7 +109,7 @@ pub fn parse_one(json: &[u8]) -> Result<Document, ParseError> {
     Err(ParseError { field: String::new(), problem, is_malformed: false })
 }
 
-/// Maximum size of a JSON document or patch inside a protobuf message. The limit for a task's payload is much lower.
+/// Maximum size of a JSON patch inside a protobuf message. The limit for a task's payload is much lower.
 const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
 
 /// Parses the JSON string in a field of a protobuf message.
@@ -139,25 +136,6 @@ pub fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
     let value = value.map_err(|error| ParseError::new(error.path().to_string(), error.inner()))?;
     text.end().map_err(|error| ParseError::new(String::new(), &error))?;
     Ok(value)
-}
-
-impl Document {
-    /// Parses the task document in an API request.
-    ///
-    /// # Errors
-    /// The error names the invalid part.
-    pub fn from_message(message: &v1::TaskDocument) -> Result<Self, Rejection> {
-        let mut document: Self = parse_field("document", &message.json)?;
-        if document.has("request_id") {
-            return Err(Rejection::invalid("request_id", "belongs into the request key of the call"));
-        }
-        for (name, bytes) in &message.contents {
-            let field = field(name).filter(|field| matches!(field.form, ValueKind::Content | ValueKind::Json));
-            let invalid = || Rejection::invalid(truncate_for_message(name), "cannot be bytes; expected a text");
-            document.set_bytes(field.ok_or_else(invalid)?, bytes.to_vec());
-        }
-        Ok(document)
-    }
 }
 
 /// Rewords a parser error, replacing serde's terms "map" and "sequence" with "mapping" and "list".

@@ -48,7 +48,7 @@ pub fn caller_request_key() -> v1::RequestKey {
 
 /// Returns a request to submit a task.
 pub fn submit_request(task: v1::TaskSpec) -> v1::SubmitRequest {
-    v1::SubmitRequest { request: Some(request_key()), task: Some(task), late_ok: false, document: None, advise: false }
+    v1::SubmitRequest { request: Some(request_key()), task: Some(task), late_ok: false, advise: false }
 }
 
 /// Returns a task with default settings.

@@ -55,7 +55,6 @@ impl Submission {
             request: Some(caller_request_key(&self.spec.namespace, self.key.as_deref())?),
             task: Some(to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)),
             late_ok: self.late_ok,
-            document: None,
             advise: self.advise,
         })
     }

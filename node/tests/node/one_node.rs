@@ -185,7 +185,7 @@ pub(crate) fn task_ref(id: u64) -> Option<v1::TaskRef> {
 }
 
 pub(crate) fn submit_request(spec: v1::TaskSpec) -> v1::SubmitRequest {
-    v1::SubmitRequest { request: new_request_key(), task: Some(spec), late_ok: false, document: None, advise: false }
+    v1::SubmitRequest { request: new_request_key(), task: Some(spec), late_ok: false, advise: false }
 }
 
 pub(crate) fn wait_task_request(task: u64) -> v1::WaitRequest {

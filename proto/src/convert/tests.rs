@@ -307,7 +307,6 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
         request: Some(to_wire::request_key(&client_key(7))),
         task: Some(to_wire::task_spec(&full_task_spec())),
         late_ok: true,
-        document: None,
         advise: false,
     };
     let good = request.encode_to_vec();

@@ -143,13 +143,7 @@ fn build_submit_request(task: &Task, key: &IdempotencyKey, index: Option<usize>)
         (None, Some(index)) => key.to_request_key(namespace).for_step(&index.to_string()),
         (None, None) => key.to_request_key(namespace),
     };
-    v1::SubmitRequest {
-        request: Some(key),
-        task: Some(task.to_message()),
-        late_ok: task.late_ok,
-        document: None,
-        advise: false,
-    }
+    v1::SubmitRequest { request: Some(key), task: Some(task.to_message()), late_ok: task.late_ok, advise: false }
 }
 
 fn created_response<T: Serialize>(location: String, value: &T) -> Response {

@@ -15,12 +15,12 @@ use crate::shared::StopOnFault;
 use crate::status;
 use crate::status::ApiError;
 use sched_core::call::Call;
-use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
+use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
 use sched_core::{Command, CommandWithOrigin, Rejection, Reply, Timestamp};
-use sched_document::{Context, Document, Task, apply_merge_patch, differences, parse_field};
+use sched_document::{Context, Task, apply_merge_patch, differences, parse_field};
 use sched_proto::convert;
 use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
@@ -117,8 +117,8 @@ async fn load_requested_and_stored_task(
     now: Timestamp,
 ) -> Result<(Task, Option<TaskSnapshot>), ApiError> {
     let definition = call.definition.clone();
-    let definition = definition
-        .ok_or_else(|| status::invalid_field("definition", "is absent; expected a spec, a document or a patch"))?;
+    let definition =
+        definition.ok_or_else(|| status::invalid_field("definition", "is absent; expected a spec or a patch"))?;
     let target = optional_task(call.task.clone())?;
     let patched_task = match (&definition, &target) {
         (Definition::Patch(_), Some(target)) => Some(load_task(api, target)?),
@@ -127,9 +127,6 @@ async fn load_requested_and_stored_task(
     let (zones, base) = (api.zones.clone(), patched_task.as_ref().map(|seen| seen.task.spec.clone()));
     let read = move || match (definition, base) {
         (Definition::Spec(spec), _) => Task::from_message(spec, now),
-        (Definition::Document(document), _) => {
-            Document::from_message(&document)?.to_task(&Context::for_network_document(&*zones, now, DEFAULT_NAMESPACE))
-        }
         (Definition::Patch(patch), Some(base)) => apply_merge_patch(
             &base,
             &parse_field("patch", &patch)?,

@@ -14,13 +14,12 @@ use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::config::Config;
-use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey};
+use sched_core::ids::RequestKey;
 use sched_core::plan::{WorkerRequirements, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
 use sched_core::task::{Policy, compile_schedule, validate};
 use sched_core::{Rejection, TaskId, Timestamp};
-use sched_document::{Context, Document};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{SUBMIT_MANY_ITEMS_MAX, check_count};
 use sched_proto::v1::{
@@ -58,15 +57,14 @@ async fn submit_batch(
 ) -> Result<Vec<Result<TaskReply, ProposeError>>, ApiError> {
     let count = requests.len();
     let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
-    let requests = read_documents(api, requests).await?;
-    let now = if requests.iter().flatten().any(depends_on_time) { api.leader_time().await? } else { api.clock.now() };
+    let now = if requests.iter().any(depends_on_time) { api.leader_time().await? } else { api.clock.now() };
     // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let basis = SubmitContext::new(api, api.replica.shared_view(), now);
-    let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
+    let is_expensive = requests.iter().any(is_expensive_to_prepare);
     let mut calendars = CalendarCache::default();
     let owned = api.clone();
-    let prepare = move |request: Result<SubmitRequest, Rejection>| {
-        let item = basis.prepare(&mut calendars, request?)?;
+    let prepare = move |request: SubmitRequest| {
+        let item = basis.prepare(&mut calendars, request)?;
         owned.check_disk_space(item.request.as_ref())?;
         let warnings = match &item.command {
             Command::Submit { spec, policy, .. } => {
@@ -123,33 +121,6 @@ async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Resul
             reply.warnings.extend(warnings);
         }
     }
-}
-
-/// Parses the task document in each request, and replaces the document with the task that it describes.
-async fn read_documents(
-    api: &CallerApi,
-    requests: Vec<SubmitRequest>,
-) -> Result<Vec<Result<SubmitRequest, Rejection>>, Status> {
-    if requests.iter().all(|request| request.document.is_none()) {
-        return Ok(requests.into_iter().map(Ok).collect());
-    }
-    let (zones, now) = (api.zones.clone(), api.clock.now());
-    let read = move |mut request: SubmitRequest| {
-        if let Some(document) = request.document.take() {
-            if request.task.is_some() {
-                return Err(Rejection::invalid("document", "is given beside `task`; expected one of them"));
-            }
-            let task = Document::from_message(&document)?.to_task(&Context::for_network_document(
-                &*zones,
-                now,
-                DEFAULT_NAMESPACE,
-            ))?;
-            request.task = Some(task.to_message());
-            request.late_ok |= task.late_ok;
-        }
-        Ok(request)
-    };
-    api.auth.effort.run_each(api.caller.principal, requests, read).await
 }
 
 /// Returns what a submitted task requires of a worker, if its run can start as soon as the task is accepted. Otherwise returns `None`.
@@ -284,7 +255,6 @@ mod tests {
                 ..TaskSpec::default()
             }),
             late_ok: false,
-            document: None,
             advise: false,
         }
     }

@@ -368,7 +368,6 @@ fn wire_seeds() -> Vec<Vec<u8>> {
                     ..Default::default()
                 }),
                 late_ok: true,
-                document: None,
                 advise: false,
             };
             [&[0][..], &request.encode_to_vec()].concat()

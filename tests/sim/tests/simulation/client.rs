@@ -289,7 +289,6 @@ impl Client {
                 ..TaskSpec::default()
             }),
             late_ok: true,
-            document: None,
             advise: false,
         };
         let (sent, asked_ms) = (request.clone(), self.env.now_ms());

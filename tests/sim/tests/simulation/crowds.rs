@@ -59,7 +59,6 @@ impl Cluster {
                     ..v1::TaskSpec::default()
                 }),
                 late_ok: true,
-                document: None,
                 advise: false,
             }
         };

@@ -314,7 +314,6 @@ async fn save_task(request: &PageRequest, key: &CsrfToken, draft: &Draft, task: 
             request: key.step_request_key("create"),
             task: Some(task.to_message()),
             late_ok: task.late_ok,
-            document: None,
             advise: true,
         };
         let reply = request.send(call).await?;
