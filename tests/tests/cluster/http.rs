@@ -101,6 +101,9 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
             ("POST", "/v1/tasks/a/pause", "", r#"{"not":"x"}"#, 400, "not", "did you mean"),
             ("POST", "/v1/tasks/a/pause", "", r#"{"note":7}"#, 422, "note", "a text"),
             ("POST", "/v1/tasks/a/resume", "if-match: \"1\"", "", 400, "If-Match", "compares no generations"),
+            // An empty object counts as no body, so the call reaches the node.
+            ("POST", "/v1/tasks/7/resume", "", "{ }", 404, "", "task 7"),
+            ("POST", "/v1/tasks/7/resume", "", r#"{"note":"x"}"#, 400, "body", "no body"),
         ] {
             let headers: Vec<&str> = Some(headers).filter(|header| !header.is_empty()).into_iter().collect();
             let response = node.http((method, path), &headers, body).await?;

@@ -435,7 +435,8 @@ impl ParsedRequest {
         let is_empty = bytes.trim_ascii().is_empty();
         let object = || parse_json_object(&self.parts, bytes);
         match self.route.body {
-            BodyKind::Nothing if is_empty => {}
+            // Many clients send `{}` with every POST. Compare the bytes, because no memory is reserved for parsing this body.
+            BodyKind::Nothing if is_empty || bytes.iter().filter(|byte| !byte.is_ascii_whitespace()).eq(b"{}") => {}
             BodyKind::Unparsed | BodyKind::UnparsedList => {}
             BodyKind::Nothing => return Err(Problem::malformed("body", "this request has no body")),
             // Treat an empty body as `{}`, so that a client that sets no fields can omit the body.
