@@ -1,4 +1,4 @@
-// Adds live updates, keyboard shortcuts, and form submission without a reload. Every page also works without this script.
+// Adds live updates, and form submission without a reload. Every page also works without this script.
 //
 // The file runs in each page, and also as a SharedWorker. The worker shares one event stream among all tabs, because a browser opens only
 // six connections to a server.
@@ -304,7 +304,6 @@ function page() {
     if (event.target.dataset.all !== undefined) {
       $$('input[name=item]', event.target.form).forEach(box => (box.checked = event.target.checked));
     }
-    if (event.target.id === 'keys') localStorage.setItem('keys', event.target.checked ? 'on' : 'off');
     mark();
   });
   document.addEventListener('click', event => {
@@ -325,65 +324,6 @@ function page() {
   });
   addEventListener('popstate', () => refresh(true));
 
-  // ---- keyboard shortcuts ----
-
-  const pages = { n: 'now', t: 'tasks', r: 'runs', j: 'jobs', l: 'timeline', w: 'workers', c: 'cluster' };
-  const help = [
-    ['/', 'find'], ['g then n t r j l w c', 'Now, Tasks, Runs, Jobs, Timeline, Workers, Cluster'], ['j k', 'next and previous row'],
-    ['x', 'select the row'], ['Enter', 'open it'], ['o', 'its output'], ['r', 'retry'], ['.', 'pause updates'], ['?', 'this help'],
-  ];
-  let isGoing = false;
-
-  function row(step) {
-    const rows = $$('main tbody tr').filter(each => $('a, button, input', each));
-    const current = rows.findIndex(each => each.contains(document.activeElement));
-    const next = rows[Math.max(0, Math.min(rows.length - 1, current + step))];
-    (next && ($('.name a', next) || $('a, button', next)))?.focus();
-  }
-
-  function press(key) {
-    const place = document.activeElement.closest('tr') || $('main');
-    $(`[data-key=${key}]`, place)?.click();
-  }
-
-  document.addEventListener('keydown', event => {
-    const isTyping = event.target.closest('input:not([type=checkbox]), textarea, select, dialog');
-    if (event.ctrlKey || event.metaKey || event.altKey || isTyping || localStorage.getItem('keys') === 'off') return;
-    const goes = isGoing && pages[event.key];
-    isGoing = event.key === 'g';
-    if (goes) return location.assign(document.body.dataset.up + goes);
-    const actions = {
-      '/': () => $('header input[type=search]').focus(),
-      j: () => row(1),
-      k: () => row(-1),
-      x: () => $('input[name=item]', document.activeElement.closest('tr') || document.createElement('p'))?.click(),
-      o: () => press('o'),
-      r: () => press('r'),
-      '.': () => live.click(),
-      '?': showHelp,
-    };
-    if (!actions[event.key]) return;
-    event.preventDefault();
-    actions[event.key]();
-  });
-
-  function showHelp() {
-    const dialog = document.createElement('dialog');
-    const list = document.createElement('dl');
-    for (const [keys, text] of help) {
-      const [line, name, value] = ['div', 'dt', 'dd'].map(tag => document.createElement(tag));
-      name.append(Object.assign(document.createElement('kbd'), { textContent: keys }));
-      value.textContent = text;
-      line.append(name, value);
-      list.append(line);
-    }
-    const close = Object.assign(document.createElement('button'), { textContent: 'Close', onclick: () => dialog.close() });
-    dialog.append(list, close);
-    dialog.onclose = () => dialog.remove();
-    document.body.append(dialog);
-    dialog.showModal();
-  }
-
   // ---- time zone ----
 
   // Adds the displayed time zone to the page's URL, so that anyone who gets the link sees the same times.
@@ -403,7 +343,6 @@ function page() {
   const listZones = list => list?.replaceChildren(...['UTC', ...Intl.supportedValuesOf('timeZone')].map(name => new Option(name)));
   $('#you').addEventListener('toggle', () => listZones($('#zones')), { once: true });
   listZones($('#choices-zone'));
-  $('#keys').checked = localStorage.getItem('keys') !== 'off';
   $$('[data-all]').forEach(box => (box.hidden = false));
   const isKept = document.cookie.includes('sched-zone=');
   // On the first visit, update the page to the browser's time zone. Use `refresh`, because a full reload would cancel the navigation if the

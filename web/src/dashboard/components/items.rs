@@ -2,7 +2,7 @@
 
 use super::charts::draw_history_strip;
 use super::fields::Fields;
-use super::format::{Html, escape, format_count, format_duration, format_number};
+use super::format::{Html, format_count, format_duration, format_number, link};
 use super::request::PageRequest;
 use super::schedule_words::format_interval;
 use sched_core::TaskId;
@@ -239,5 +239,5 @@ impl RunRow {
 
 /// Returns a link to a run.
 pub(crate) fn run_link(request: &PageRequest, run: &str, text: &str) -> String {
-    format!("<a href=\"{}runs/{run}\" data-key=\"o\">{}</a>", request.up, escape(text))
+    link(&format!("{}runs/{run}", request.up), text)
 }

@@ -176,9 +176,8 @@ impl Row {
             run.as_ref().map(|run| run_link(request, run, if is_waiting { "Details" } else { "Output" })),
         );
         let mut add_button = |applies: bool, call: Call, action: String, text: &str| {
-            let (action, key) = (escape(&action), if call == Call::Retry { "r" } else { "" });
             if applies && request.is_allowed(call) {
-                actions.push(format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>"));
+                actions.push(format!("<button name=\"do\" value=\"{}\">{text}</button>", escape(&action)));
             }
         };
         if let (Some(task), Some(cause)) = (problem.task, &problem.cause) {

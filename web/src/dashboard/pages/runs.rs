@@ -177,23 +177,3 @@ fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWith
         }),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(Template)]
-    #[template(path = "run_cells.html")]
-    struct Cells {
-        run: RunRow,
-    }
-
-    #[test]
-    fn only_retry_button_has_the_retry_key() {
-        for (action, has_key) in [("retry 1:1", true), ("cancel 1:1", false), ("backfill 1 2 3", false)] {
-            let run = RunRow { has_action: true, action: action.to_owned(), ..RunRow::default() };
-            let html = Cells { run }.render().unwrap();
-            assert_eq!(html.contains("data-key"), has_key, "{html}");
-        }
-    }
-}
