@@ -53,7 +53,7 @@ await test('looks', async open => {
   // Its first times are at the left edge.
   const hour = Date.now() - (Date.now() % 3_600_000);
   const [task, run] = [`tasks/${ids.failing}`, `runs/${ids.failing}:1`];
-  const others = ['runs?state=failed', `timeline?late=1&from=${hour}&to=${hour + 3_600_000}`, `tasks/${ids.ok}/run`, 'nowhere'];
+  const others = ['runs?state=failed', `timeline?from=${hour}&to=${hour + 3_600_000}`, `tasks/${ids.ok}/run`, 'nowhere'];
   for (const path of [...pages, ...others, task, `${task}/edit?tab=yaml`, run, `${run}?find=disk`]) {
     await page.goto(`${base}/ui/${path}`);
     await check();

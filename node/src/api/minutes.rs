@@ -10,7 +10,7 @@ use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::call::Call;
-use sched_core::history::minute::{LATENESS_BOUNDS_MS, MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
+use sched_core::history::minute::{MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
 use sched_core::ids::TaskId;
 use sched_core::tables::{Key, Table, View, decode_record, keys};
 use sched_core::task::{NextRun, TaskStatus};
@@ -75,7 +75,6 @@ pub(crate) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) ->
             })
             .collect(),
         estimated: ahead.estimated,
-        late_ms_max: LATENESS_BOUNDS_MS.to_vec(),
     })
 }
 

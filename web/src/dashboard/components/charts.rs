@@ -216,16 +216,6 @@ fn draw_bars(
     )
 }
 
-/// Returns the index of the histogram bucket that holds the 99th percentile, or `None` if all buckets are empty.
-pub(crate) fn p99_bucket(mut counts: impl Iterator<Item = u64> + Clone) -> Option<usize> {
-    let all: u64 = counts.clone().sum();
-    let mut seen = 0;
-    counts.position(|count| {
-        seen += count;
-        seen > 0 && seen >= all - all / 100
-    })
-}
-
 /// Rounds up to a number that is easy to read on an axis, such as 15 or 300.
 fn round_up(value: u64) -> u64 {
     let unit = 10_u64.pow(value.max(1).ilog10());

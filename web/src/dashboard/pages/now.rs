@@ -1,7 +1,7 @@
 //! The dashboard's home page. It shows open problems, and charts of the runs in the last and the next 24 hours.
 
 use crate::dashboard::components::{
-    charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart, p99_bucket},
+    charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart},
     format::{Html, escape, format_count, format_duration, format_number},
     items::{non_default_namespace, run_link, task_name},
     missed::{MissedStarts, find_missed_starts},
@@ -239,7 +239,13 @@ fn format_health(status: &v1::StatusReply) -> String {
 
 /// Returns the 99th percentile of lateness.
 fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
-    let most = lateness[p99_bucket(lateness.iter().map(|bucket| bucket.runs))?].late_ms_max;
+    let all: u64 = lateness.iter().map(|bucket| bucket.runs).sum();
+    let mut seen = 0;
+    let bucket = lateness.iter().find(|bucket| {
+        seen += bucket.runs;
+        seen > 0 && seen >= all - all / 100
+    });
+    let most = bucket?.late_ms_max;
     Some(most.map_or_else(|| "late starts".to_owned(), |ms| format!("starts within {}", format_duration(ms))))
 }
 

@@ -1,8 +1,8 @@
 //! The timeline page. It shows the past and future runs of all tasks on a shared time axis.
 
 use crate::dashboard::components::{
-    charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket},
-    format::{Html, ViewerClock, format_count, format_duration, link},
+    charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row},
+    format::{Html, ViewerClock, format_count, link},
     renders::PageContent,
     request::PageRequest,
     search::{Search, parse_instant, runs_filter},
@@ -13,15 +13,12 @@ use sched_core::TaskId;
 use sched_core::call::Call;
 use sched_core::run::queue::display_name;
 use sched_proto::v1;
-use std::collections::BTreeMap;
 
 const HOUR_MS: i64 = 3_600_000;
 /// Half the length of the default time range. If the URL specifies no range, the timeline covers one day, centred on the current time.
 const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
 /// Maximum number of tasks shown. If there are more, tasks with failures take priority.
 const ROWS_MAX: u32 = 100;
-/// The lateness table highlights start delays above this threshold.
-const LATE_THRESHOLD_MS: u64 = 1000;
 
 #[derive(Template)]
 #[template(path = "timeline.html")]
@@ -34,9 +31,6 @@ struct Page {
     axis: String,
     rows: Vec<Row>,
     more: String,
-    has_lateness: bool,
-    lateness: Vec<DayLateness>,
-    lateness_link: Html,
 }
 
 struct Row {
@@ -46,18 +40,6 @@ struct Row {
     /// Text summary of the chart.
     text: String,
     chart: String,
-}
-
-/// One day in the lateness table, which shows for each hour how late runs started.
-struct DayLateness {
-    name: String,
-    hours: Vec<HourLateness>,
-}
-
-#[derive(Default)]
-struct HourLateness {
-    text: String,
-    is_late: bool,
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
@@ -78,17 +60,10 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         ..v1::TimelineRequest::default()
     };
     let reply = request.read_local(call).await?;
-    let may_count = request.is_allowed(Call::Minutes);
-    let minutes = if may_count {
+    let minutes = if request.is_allowed(Call::Minutes) {
         draw_starts_chart(&request.fetch_minutes(range.from, range.to).await?, range, clock)
     } else {
         String::new()
-    };
-    let wants_lateness = may_count && fields.has("late");
-    let lateness = if wants_lateness {
-        hourly_lateness(&request.fetch_minutes(clock.now - 7 * DAY_MS, clock.now).await?, clock)
-    } else {
-        Vec::new()
     };
     let hint = match (reply.more, fields.has("q")) {
         (true, false) => "; there are more. Choose a shorter time, or search.",
@@ -104,13 +79,6 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         axis: draw_time_axis(range, clock, ""),
         rows: reply.tasks.iter().map(|task| task_row(task, range, clock.now)).collect(),
         more: format_count(reply.tasks.len() as u64, "task") + hint,
-        has_lateness: wants_lateness,
-        lateness,
-        lateness_link: Html(if may_count && !wants_lateness {
-            link(&fields.with("late", "1").to_url("timeline"), "Lateness of the last 7 days")
-        } else {
-            String::new()
-        }),
     };
     PageContent::new("Timeline", &page)
 }
@@ -169,34 +137,6 @@ fn night_range(clock: &ViewerClock) -> (i64, i64) {
     (at(clock.now, "18:00"), at(clock.now + DAY_MS, "08:00"))
 }
 
-/// Returns the 99th percentile of lateness for each hour of each day.
-fn hourly_lateness(reply: &v1::MinutesReply, clock: &ViewerClock) -> Vec<DayLateness> {
-    let mut days: BTreeMap<String, [Vec<u64>; 24]> = BTreeMap::new();
-    for minute in &reply.past {
-        let Some(at) = clock.to_zoned(minute.begins_unix_ms) else {
-            continue;
-        };
-        let hours = days.entry(at.strftime("%Y-%m-%d").to_string()).or_default();
-        let buckets = &mut hours[at.hour() as usize];
-        buckets.resize(buckets.len().max(minute.started.len()), 0);
-        for (sum, runs) in buckets.iter_mut().zip(&minute.started) {
-            *sum += u64::from(*runs);
-        }
-    }
-    let hour = |buckets: &Vec<u64>| {
-        let Some(bucket) = p99_bucket(buckets.iter().copied()) else {
-            return HourLateness::default();
-        };
-        let most = reply.late_ms_max.get(bucket).copied();
-        HourLateness {
-            text: most.map_or_else(|| "later".to_owned(), format_duration),
-            is_late: most.is_none_or(|most| most > LATE_THRESHOLD_MS),
-        }
-    };
-    let day = |(name, hours): (String, [Vec<u64>; 24])| DayLateness { name, hours: hours.iter().map(hour).collect() };
-    days.into_iter().rev().map(day).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -224,28 +164,5 @@ mod tests {
         let spring = clock("2027-03-27T20:00:00Z");
         let (from, to) = night_range(&spring);
         assert_eq!(to - from, 13 * HOUR_MS);
-    }
-
-    #[test]
-    fn hourly_lateness_is_99th_percentile() {
-        let clock = clock("2027-03-01T12:00:00Z");
-        let minute = |at: &str, started: Vec<u32>| v1::Minute {
-            begins_unix_ms: at.parse::<jiff::Timestamp>().unwrap().as_millisecond(),
-            started,
-            ..v1::Minute::default()
-        };
-        let reply = v1::MinutesReply {
-            past: vec![
-                minute("2027-03-01T08:00:00Z", vec![60, 0, 0]),
-                minute("2027-03-01T08:59:00Z", vec![139, 0, 1]),
-                minute("2027-03-01T09:00:00Z", vec![1, 0, 1]),
-            ],
-            late_ms_max: vec![5, 50],
-            ..v1::MinutesReply::default()
-        };
-        let days = hourly_lateness(&reply, &clock);
-        assert_eq!((days.len(), days[0].name.as_str(), days[0].hours.len()), (1, "2027-03-01", 24));
-        let texts: Vec<_> = days[0].hours[9..12].iter().map(|hour| (hour.text.as_str(), hour.is_late)).collect();
-        assert_eq!(texts, [("5 ms", false), ("later", true), ("", false)]);
     }
 }
