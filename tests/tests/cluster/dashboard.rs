@@ -186,7 +186,7 @@ fn failing_task_leads_the_page_tasks_and_stays_off_the_page_cluster() {
         for (path, first, second) in [
             ("/ui/tasks", "zip-logs", "archive"),
             ("/ui/tasks?sort=host", "<td>web1", "zip-logs"),
-            ("/ui/cluster", "id=\"settings\">", "Shut the scheduler down"),
+            ("/ui/cluster", "id=\"nodes\">", "Shut the scheduler down"),
         ] {
             let (_, page) = cluster.nodes[0].get(path).await?;
             ensure!(page.find(first).context(first)? < page.find(second).context(second)?, "{page}");

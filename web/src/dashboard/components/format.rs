@@ -239,6 +239,14 @@ mod tests {
     }
 
     #[test]
+    fn long_lists_of_names_are_truncated() {
+        let of = |count: u64| name_first(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>(), 5);
+        assert_eq!(of(0), "");
+        assert_eq!(of(5), "task 1, task 2, task 3, task 4, task 5");
+        assert_eq!(of(1005), "task 1, task 2, task 3, task 4, task 5 and 1,000 more");
+    }
+
+    #[test]
     fn only_web_addresses_become_links() {
         assert_eq!(
             link_addresses("<b> javascript:x https://a/\". Ok").0,

@@ -56,7 +56,6 @@ enum ActionKind {
     Undrain,
     Start,
     Shutdown,
-    ClearSpool,
     Dismiss,
     RetryQueue,
     DismissQueue,
@@ -95,7 +94,7 @@ impl ActionSpec {
     }
 }
 
-const ACTION_SPECS: [ActionSpec; 26] = [
+const ACTION_SPECS: [ActionSpec; 25] = [
     spec(ActionKind::Run, "run", Task, "started"),
     spec(ActionKind::Pause, "pause", Task, "paused"),
     spec(ActionKind::Resume, "resume", Task, "resumed"),
@@ -130,8 +129,6 @@ const ACTION_SPECS: [ActionSpec; 26] = [
     spec(ActionKind::Start, "start", Scheduler, "started"),
     spec(ActionKind::Shutdown, "shutdown", Scheduler, "shut down")
         .confirm("Shut down", "No task starts until the scheduler is started again. Runs in progress continue."),
-    spec(ActionKind::ClearSpool, "clear-spool", Scheduler, "rid of all waiting operations")
-        .confirm("Clear the spool of", "Operations that were accepted and wait are deleted, new tasks among them."),
 ];
 
 /// An action that a posted form requests, with the items to change.
@@ -427,10 +424,6 @@ impl Action {
                 let message = format!("by {} in the dashboard", request.access.name);
                 request.send(v1::ShutdownRequest { request: key, message }).await?;
                 None
-            }
-            ActionKind::ClearSpool => {
-                let removed = request.send(v1::ClearSpoolRequest { request: key }).await?.removed;
-                return Ok(format!("{} deleted.", format_count(removed, "operation")));
             }
         };
         let name = reply.unwrap_or_else(|| item.to_owned());
