@@ -44,9 +44,7 @@ enum ActionKind {
     Pause,
     Resume,
     Dequeue,
-    Move,
     Backfill,
-    History,
     Runs(RunChange, Resolution),
     Calls(CallChange),
     Answer,
@@ -94,16 +92,13 @@ impl ActionSpec {
     }
 }
 
-const ACTION_SPECS: [ActionSpec; 25] = [
+const ACTION_SPECS: [ActionSpec; 23] = [
     spec(ActionKind::Run, "run", Task, "started"),
     spec(ActionKind::Pause, "pause", Task, "paused"),
     spec(ActionKind::Resume, "resume", Task, "resumed"),
     spec(ActionKind::Dequeue, "dequeue", Task, "dequeued")
         .confirm("Dequeue", "There are no further starts, and no way to resume. Runs in progress continue."),
-    spec(ActionKind::Move, "move", Task, "moved"),
     spec(ActionKind::Backfill, "backfill", Task, "started for the missed times"),
-    spec(ActionKind::History, "history", Task, "without its history")
-        .confirm("Delete the history of", "All ended runs with their output, and the ledger lines, are deleted."),
     spec(ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry", Run, "retried"),
     spec(ActionKind::Runs(RunChange::Cancel, Resolution::Unspecified), "cancel", Run, "cancelled")
         .confirm("Cancel", "All processes are ended. Later starts stay as planned."),
@@ -297,7 +292,7 @@ impl Action {
     async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, Problem> {
         let ActionSpec { kind, name, done, .. } = self.spec;
         // Other input from the same page must not count as a repeat. The field `do` holds the cause or step.
-        let input = ["do", "value", "rate", "at", "from", "to", "until", "note"].map(|field| self.fields.get(field));
+        let input = ["do", "value", "rate", "from", "to", "until", "note"].map(|field| self.fields.get(field));
         let key = self.key.step_request_key(&format!("{name} {item} {input:?}"));
         let task = task_ref_by_id(item.parse().unwrap_or(0));
         let fields = &self.fields;
@@ -328,16 +323,6 @@ impl Action {
                 }
                 reply.name
             }
-            ActionKind::Move => {
-                let start = at("at")?.ok_or_else(|| Problem::malformed("at", "Choose the new start first."))?;
-                let call = v1::MoveRequest {
-                    request: key,
-                    task,
-                    start: Some(v1::move_request::Start::AtUnixMs(start)),
-                    ..v1::MoveRequest::default()
-                };
-                request.send(call).await?.name
-            }
             ActionKind::Backfill => {
                 let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
                     return Err(Problem::malformed("from", "Choose the first and the last start to run."));
@@ -355,12 +340,6 @@ impl Action {
                     0 => format!("{created} created."),
                     count => format!("{created} created. Left out, because finished or under way: {count}."),
                 });
-            }
-            ActionKind::History => {
-                let deleted = request
-                    .send(v1::DeleteHistoryRequest { request: key, task, ..v1::DeleteHistoryRequest::default() })
-                    .await?;
-                return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
             }
             ActionKind::Runs(..) => return Err(Problem::malformed("do", "Runs are changed together.")),
             ActionKind::Calls(change) => {

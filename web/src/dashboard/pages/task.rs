@@ -61,9 +61,7 @@ struct Page {
     may_run: bool,
     run_form: Option<RunForm>,
     may_change: bool,
-    may_delete: bool,
     is_periodic: bool,
-    has_movable_start: bool,
     condition: Condition,
     /// Time since which the task has been paused or failing, as HTML.
     since: Html,
@@ -133,9 +131,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         // A run on request has no arguments, and only a job with a schedule is known to need none.
         may_run: !(is_job && document.has(name::SCHEDULE_MANUAL)) && request.is_allowed_for(Call::Trigger, &task),
         may_change: request.is_allowed_for(Call::Pause, &task),
-        may_delete: request.is_allowed_for(Call::DeleteHistory, &task),
         is_periodic: task.periodic && !document.has(name::SCHEDULE_MANUAL),
-        has_movable_start: !document.has(name::SCHEDULE_CRON) && !document.has(name::SCHEDULE_MANUAL),
         condition: Condition::of(&task),
         pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
         under_way: under_way.take(RUNS_UNDER_WAY_MAX).map(|run| RunRow::new(request, run)).collect(),
