@@ -6,9 +6,8 @@
 
 use crate::backend::run_blocking_with_result;
 use crate::dashboard::components::{
-    charts::{DAY_MS, MINUTE_MS},
     fields::Fields,
-    format::{Html, format_count, normalize_line_ends},
+    format::{Html, normalize_line_ends},
     input::{Input, InputKind},
     items::{describe_schedule_of, task_name, task_ref_by_id},
     param_rows,
@@ -31,8 +30,6 @@ use std::collections::BTreeSet;
 
 /// Number of upcoming starts in the preview.
 const PREVIEW_STARTS_MAX: u32 = 5;
-/// The preview warns if at least this many runs are already scheduled for the minute in which the task first starts.
-const CROWDED_STARTS_MIN: u64 = 10;
 /// Maximum number of worker labels that the form suggests. It also limits how many workers are read to collect the labels.
 const SUGGESTED_LABELS_MAX: u32 = 200;
 
@@ -355,24 +352,12 @@ async fn build_preview(request: &PageRequest, mut document: Document) -> Result<
         PREVIEW_STARTS_MAX,
     )
     .await?;
-    let times: Vec<i64> = explained.times.iter().map(|at| at.0.as_millis()).collect();
+    let times = explained.times.iter().map(|at| at.0.as_millis());
     // Show at most two daylight saving changes: one in spring and one in autumn.
     let changes = explained.clock_changes.into_iter().take(2).map(|change| change.text);
     Ok(Preview {
         meaning,
-        starts: times.iter().map(|at| (clock.start_html(*at), clock.relative_html(*at))).collect(),
-        notes: describe_crowded_minute(request, &times).await.into_iter().chain(changes).collect(),
+        starts: times.map(|at| (clock.start_html(at), clock.relative_html(at))).collect(),
+        notes: changes.collect(),
     })
-}
-
-/// Returns a note if many tasks start in the same minute as the first of `times`. Returns `None` if that time is a day or more away, or if
-/// the caller may not read the per-minute totals.
-async fn describe_crowded_minute(request: &PageRequest, times: &[i64]) -> Option<String> {
-    let at = times.first().filter(|at| **at < request.clock.now + DAY_MS && request.is_allowed(Call::Minutes))?;
-    let from = at - at.rem_euclid(MINUTE_MS);
-    let reply = request.fetch_minutes(from, from + MINUTE_MS).await.ok()?;
-    let starts: u64 = reply.ahead.iter().map(|minute| minute.expected).sum();
-    let estimated = if reply.estimated { " (estimated)" } else { "" };
-    (starts >= CROWDED_STARTS_MIN)
-        .then(|| format!("The minute of the first start has {} already{estimated}.", format_count(starts, "start")))
 }
