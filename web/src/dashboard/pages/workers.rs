@@ -1,4 +1,4 @@
-//! The page that lists workers, with each worker's current and most recent runs.
+//! The page that lists workers, with each worker's current runs.
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -14,13 +14,9 @@ use sched_core::call::Call;
 use sched_core::run::queue::NODE_QUEUE;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState, WorkerState};
-use std::collections::BTreeSet;
 
-/// Maximum number of runs in each list on a worker's card. A link leads to the rest.
+/// Maximum number of runs on a worker's card. A link leads to the rest.
 const RUNS_SHOWN_MAX: usize = 5;
-
-/// Number of recently ended runs that are read in one call, and then divided among the workers' cards.
-const ENDED_RUNS_READ_MAX: u32 = 200;
 
 #[derive(Template)]
 #[template(path = "workers.html")]
@@ -40,16 +36,13 @@ struct WorkerCard {
     runs: Vec<RunRow>,
     /// Link to the worker's current runs that do not fit on the card, as HTML.
     other_runs: Html,
-    /// Runs that recently ended on this worker. Only the newest run of each task is listed.
-    ended: Vec<RunRow>,
     history: String,
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
-    let (mut reply, held, ended) = tokio::try_join!(
+    let (mut reply, held) = tokio::try_join!(
         request.fetch_workers(ROWS_PER_PAGE, request.query.get("cursor")),
         request.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
-        request.fetch_newest_runs(None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
     )?;
     // The worker of a node that only makes backups gets a card only while there is something to see or to undo.
     reply.workers.retain(|worker| {
@@ -57,17 +50,15 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     });
     let page = Page {
         may_drain: request.is_allowed(Call::DrainWorker),
-        cards: reply.workers.into_iter().map(|worker| build_card(request, worker, &held, &ended)).collect(),
+        cards: reply.workers.into_iter().map(|worker| build_card(request, worker, &held)).collect(),
         more: cursor_link(&request.query, "workers", &reply.cursor, "Next page"),
     };
     PageContent::new("Workers", &page)
 }
 
-fn build_card(request: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: &[v1::Run]) -> WorkerCard {
+fn build_card(request: &PageRequest, worker: v1::Worker, held: &[v1::Run]) -> WorkerCard {
     let own = held.iter().rev().filter(|run| run.worker == worker.name).take(RUNS_SHOWN_MAX);
     let runs: Vec<RunRow> = own.map(|run| RunRow::new(request, run)).collect();
-    let mut tasks = BTreeSet::new();
-    let ended = ended.iter().filter(|run| run.worker == worker.name && tasks.insert(run.id.map(|id| id.task)));
     let query = Fields::default().with("q", &format!("worker:{}", worker.name));
     WorkerCard {
         state: worker.state().as_str_name().trim_start_matches("WORKER_STATE_"),
@@ -86,7 +77,6 @@ fn build_card(request: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended
             0 => String::new(),
             others => link(&query.with("state", "running").to_url("runs"), &format_count(others, "other run")),
         }),
-        ended: ended.take(RUNS_SHOWN_MAX).map(|run| RunRow::new(request, run)).collect(),
         history: query.to_url("runs"),
         runs,
         worker,
