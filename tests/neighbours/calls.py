@@ -63,7 +63,7 @@ CALLS = [
     ("post", "/tasks", TASK, {}, OK),
     *[
         ("get", f"/{name}", None, {}, OK)
-        for name in "audit calendars check config groups minutes namespaces nodes openapi.json runs secrets spool status tasks tokens "
+        for name in "audit calendars check config groups namespaces nodes openapi.json runs secrets spool status tasks tokens "
         "trust upcoming workers".split()
     ],
     ("delete", "/spool", None, {}, OK),

@@ -98,11 +98,7 @@ fn minute_to_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
         expected: 0,
         begins_unix_ms: begins.as_millis(),
         started: minute.started.to_vec(),
-        finished: minute.finished,
         failed: minute.failed,
-        cancelled: minute.cancelled,
-        missed: minute.missed,
-        skipped: minute.skipped,
     }
 }
 

@@ -85,16 +85,6 @@ impl v1::WatchGone {
     }
 }
 
-impl v1::Minute {
-    pub(super) fn add_computed(&self, out: &mut impl Properties) {
-        out.add(
-            "started",
-            "Runs that were given to a worker.",
-            self.started.iter().copied().map(u64::from).sum::<u64>(),
-        );
-    }
-}
-
 impl v1::StatusReply {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
         let state = if self.confirmed { State(self.state()).to_string() } else { "NO QUORUM".to_owned() };

@@ -34,7 +34,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     /// Calls without a route, each with the reason.
-    const CALLS_WITHOUT_ROUTE: [(Call, &str); 11] = [
+    const CALLS_WITHOUT_ROUTE: [(Call, &str); 12] = [
+        (Call::Minutes, "it feeds the charts of the dashboard; programs read /metrics"),
         (Call::Update, "PUT and PATCH of a task take If-Match"),
         (Call::Login, "`schedcli login` keeps the personal token where it is safe"),
         (Call::Logout, "`/logout` of the dashboard makes it, which is not part of this API"),

@@ -3,9 +3,8 @@
 use super::call::call;
 use super::response::{Page, page_response};
 use super::route::{HandlerResult, NAMESPACE_FILTER, ParsedRequest, Route, route};
-use crate::problem::Problem;
 use sched_document::request::{InstantOrAge, Label, Time};
-use sched_proto::v1::{self, MinutesRequest, TimelineRequest};
+use sched_proto::v1::{self, TimelineRequest};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -14,9 +13,6 @@ const DEFAULT_RANGE_MS: i64 = 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/minutes" MinutesRequest, "Lists the totals and expected starts of each minute; at most 14 days")
-            .query_struct(minutes_request)
-            .list("minutes", |reply| [reply.past, reply.ahead].concat()),
         route!(GET "/upcoming" [Timeline] list_upcoming_starts(query: UpcomingQuery, query: Page) => v1::TimelineTask,
             "Lists upcoming runs within a range of time; at most 14 days")
         .with_namespace_parameter(NAMESPACE_FILTER)
@@ -65,22 +61,4 @@ async fn list_upcoming_starts(
     let mut reply = input.call_grpc(request).await?;
     reply.tasks.sort_by_key(|task| task.ahead_unix_ms.first().copied());
     page_response(input, reply.tasks, &reply.cursor)
-}
-
-#[derive(Deserialize, JsonSchema)]
-struct MinuteTotalsQuery {
-    /// Beginning of the range; a day ago by default
-    from: Option<InstantOrAge>,
-    /// End of the range; one day from now by default
-    to: Option<Time>,
-}
-
-fn minutes_request(input: &ParsedRequest, range: MinuteTotalsQuery) -> Result<MinutesRequest, Problem> {
-    let now = input.now.as_millis();
-    let scope = input.request_scope();
-    Ok(MinutesRequest {
-        from_unix_ms: InstantOrAge::optional_unix_ms(&range.from, "from", &scope)?
-            .unwrap_or(now.saturating_sub(DEFAULT_RANGE_MS)),
-        to_unix_ms: Time::optional_unix_ms(&range.to, "to", &scope)?.unwrap_or(now.saturating_add(DEFAULT_RANGE_MS)),
-    })
 }
