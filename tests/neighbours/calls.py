@@ -64,7 +64,7 @@ CALLS = [
     *[
         ("get", f"/{name}", None, {}, OK)
         for name in "audit calendars check config groups namespaces nodes openapi.json runs secrets spool status tasks tokens "
-        "trust upcoming workers".split()
+        "trust workers".split()
     ],
     ("delete", "/spool", None, {}, OK),
     ("post", "/scheduler/start", None, {}, OK),

@@ -5,7 +5,7 @@ use super::CallerApi;
 use super::lists::{SearchLimit, page_size, position_at};
 use super::reads::{optional_task, resolve_task, task_and_status};
 use super::tasks::task_filter::Filter;
-use super::tasks::task_lists::{INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
+use super::tasks::task_lists::{INDEX_PAGE_SIZE, find_by_name_prefix};
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
@@ -55,7 +55,6 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
     let limit = page_size(call.limit)?;
     let task = optional_task(call.task)?;
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
-    let (_, after) = decode_cursor(&call.cursor)?;
     let (view, access) = api.read(Call::Timeline).await?;
     let zones = api.zones.clone();
     filter.check_access(&access, Call::Timeline)?;
@@ -64,9 +63,8 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
     let read = move || {
         let past = match task {
             Some(id) => TimelineRows::read_task(&view, id, range)?,
-            None if call.only_ahead => TimelineRows::default().with_due_tasks(&view, range.1, &after)?,
             None => {
-                let past = TimelineRows::read_all(&view, range, &search)?.with_due_tasks(&view, range.1, &[])?;
+                let past = TimelineRows::read_all(&view, range, &search)?.with_due_tasks(&view, range.1)?;
                 match call.text.as_str() {
                     "" => past,
                     text => past.with_tasks_first(&find_by_name_prefix(&view, &access, &filter, text, limit)?),
@@ -82,13 +80,11 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
 #[derive(Default)]
 struct TimelineRows {
     /// The tasks, most important first, because the reply may not have room for all of them. Tasks with failures come first, then tasks
-    /// with the latest runs, then tasks that are due. A due task is paired with its key in the waiting queue.
-    order: Vec<(TaskId, Option<Vec<u8>>)>,
+    /// with the latest runs, then tasks that are due.
+    order: Vec<TaskId>,
     rows: HashMap<TaskId, Row>,
     /// Whether reading stopped at a limit, so that more runs or tasks may exist.
     more: bool,
-    /// The last key read from the waiting queue. It is set only if more keys may follow.
-    last: Option<Vec<u8>>,
     /// Whether the one-time tasks of a queue share one timeline row.
     merges_queues: bool,
 }
@@ -103,7 +99,7 @@ struct Row {
 impl TimelineRows {
     fn add_run(&mut self, run: RunId, due: Timestamp, ended_at: Option<Timestamp>, state: RunState) {
         let row = self.rows.entry(run.task).or_insert_with(|| {
-            self.order.push((run.task, None));
+            self.order.push(run.task);
             Row::default()
         });
         row.ended += u32::from(ended_at.is_some());
@@ -120,7 +116,7 @@ impl TimelineRows {
     /// Reads the newest runs of one task.
     fn read_task(view: &impl View, task: TaskId, (from, to): (Timestamp, Timestamp)) -> Result<Self, StorageFault> {
         let mut past = Self::default();
-        past.order.push((task, None));
+        past.order.push(task);
         past.rows.insert(task, Row::default());
         let mut below = u64::MAX;
         for _ in 0..RUNS_AND_OCCURRENCES_PER_TASK_MAX {
@@ -179,7 +175,7 @@ impl TimelineRows {
         if past.order.len() > INDEX_PAGE_SIZE {
             // There may be too many tasks to read. Move the tasks that have run only once to the end of the list, so that one-time tasks do
             // not displace recurring tasks.
-            past.order.sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
+            past.order.sort_by_key(|id| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
         past.merges_queues = true;
         Ok(past)
@@ -188,30 +184,24 @@ impl TimelineRows {
     /// Moves `tasks` to the front of `self.order`, so that the limit on tasks per reply does not cut them off.
     fn with_tasks_first(mut self, tasks: &[TaskId]) -> Self {
         let first: HashSet<TaskId> = tasks.iter().copied().collect();
-        let others = self.order.into_iter().filter(|(id, _)| !first.contains(id));
-        self.order = tasks.iter().map(|id| (*id, None)).chain(others).collect();
+        let others = self.order.into_iter().filter(|id| !first.contains(id));
+        self.order = tasks.iter().copied().chain(others).collect();
         self
     }
 
-    /// Adds the tasks that are due before `to`. The scan of the waiting queue starts just past the key `after`.
-    fn with_due_tasks(mut self, view: &impl View, to: Timestamp, after: &[u8]) -> Result<Self, StorageFault> {
-        let (mut first, end) = Key::waiting_range_until(to.plus_millis(-1));
-        if !after.is_empty() {
-            first = [after, &[0]].concat();
-        }
+    /// Adds the tasks that are due before `to`.
+    fn with_due_tasks(mut self, view: &impl View, to: Timestamp) -> Result<Self, StorageFault> {
+        let (first, end) = Key::waiting_range_until(to.plus_millis(-1));
         if first >= end {
             return Ok(self);
         }
         let waiting = scan_waiting_queue(view, &first, &end, TASKS_READ_MAX)?;
-        if waiting.len() == TASKS_READ_MAX {
-            self.more = true;
-            self.last = waiting.last().map(|(key, _)| key.clone());
-        }
+        self.more |= waiting.len() == TASKS_READ_MAX;
         for (key, _) in waiting {
             if let Some((_, WaitingEntry::Task(task))) = decode_waiting_queue_key(&key)
                 && !self.rows.contains_key(&task)
             {
-                self.order.push((task, Some(key)));
+                self.order.push(task);
             }
         }
         Ok(self)
@@ -230,14 +220,11 @@ fn build_reply(
     let mut calendars = CalendarCache::default();
     let mut tasks: Vec<TimelineTask> = Vec::new();
     let mut rows_of_queues = HashMap::new();
-    let (mut last, mut read_last) = (past.last, None);
-    for (read, (id, key)) in past.order.into_iter().enumerate() {
+    for (read, id) in past.order.into_iter().enumerate() {
         if tasks.len() == limit || read == TASKS_READ_MAX || search.is_exceeded(read - tasks.len()) {
             past.more = true;
-            last = read_last;
             break;
         }
-        read_last = key.or(read_last);
         let Ok((task, status)) = task_and_status(view, id) else {
             continue;
         };
@@ -259,7 +246,6 @@ fn build_reply(
         if place == tasks.len() {
             tasks.push(TimelineTask {
                 id: id.0,
-                zone: task.spec.time_zone().unwrap_or_default().to_owned(),
                 name: queue.map(str::to_owned).or(task.spec.name),
                 namespace: task.spec.namespace,
                 queue: queue.map(str::to_owned),
@@ -282,7 +268,7 @@ fn build_reply(
         shown.ahead_unix_ms.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
     }
     tasks.sort_by(|a, b| (a.name.is_none(), &a.name, a.id).cmp(&(b.name.is_none(), &b.name, b.id)));
-    Ok(TimelineReply { tasks, more: past.more, cursor: last.map(|key| encode_cursor(&(0, key))).unwrap_or_default() })
+    Ok(TimelineReply { tasks, more: past.more })
 }
 
 /// Returns up to `most` occurrences of a task in a range, and whether more exist. Occurrences that a calendar excludes are left out. The
@@ -381,7 +367,7 @@ mod tests {
         apply(&mut tables, 5, 101, cancel);
         let read = |range, limit| {
             let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
-            let past = past.with_due_tasks(&tables, range.1, &[]).unwrap();
+            let past = past.with_due_tasks(&tables, range.1).unwrap();
             build_page(&tables, past, &Filter::default(), range, limit)
         };
         let all = read((at_second(50), at_second(401)), 10);
@@ -396,21 +382,6 @@ mod tests {
         let later = read((at_second(250), at_second(301)), 1);
         assert!(later.more && later.tasks.len() == 1, "{later:?}");
         assert_eq!(read((at_second(250), at_second(301)), 10).tasks[0].ahead_unix_ms, [300_000]);
-
-        // What is to come has pages, in the order of the next occurrences.
-        let range = (at_second(150), at_second(401));
-        let (mut found, mut cursor) = (Vec::new(), String::new());
-        loop {
-            let (_, after) = decode_cursor(&cursor).unwrap();
-            let past = TimelineRows::default().with_due_tasks(&tables, range.1, &after).unwrap();
-            let page = build_page(&tables, past, &Filter::default(), range, 1);
-            found.extend(page.tasks.iter().map(|task| task.id));
-            if page.cursor.is_empty() {
-                break;
-            }
-            cursor = page.cursor;
-        }
-        assert_eq!(found, [1, 2, 3]);
     }
 
     #[test]
@@ -423,7 +394,7 @@ mod tests {
         let Command::Submit { spec, policy, .. } = submit(spec) else { unreachable!() };
         apply(&mut tables, 1, 5, Command::Submit { spec, policy, first: NextRun::At(at_second(100)) });
         let range = (at_second(250), at_second(1000));
-        let past = TimelineRows::default().with_due_tasks(&tables, range.1, &[]).unwrap();
+        let past = TimelineRows::default().with_due_tasks(&tables, range.1).unwrap();
         assert_eq!(build_page(&tables, past, &Filter::default(), range, 10).tasks[0].ahead_unix_ms, [300_000]);
     }
 
@@ -440,7 +411,7 @@ mod tests {
         let (access, range) = (access(AllowList::ANY), (at_second(50), at_second(1000)));
         let filter = Filter::new(None, BTreeMap::new(), "report").unwrap();
         let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
-        let past = past.with_due_tasks(&tables, range.1, &[]).unwrap();
+        let past = past.with_due_tasks(&tables, range.1).unwrap();
         let past = past.with_tasks_first(&find_by_name_prefix(&tables, &access, &filter, "report", 10).unwrap());
         let found = build_page(&tables, past, &filter, range, 10);
         let ids: Vec<_> = found.tasks.iter().map(|task| task.id).collect();

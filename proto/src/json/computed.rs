@@ -42,12 +42,6 @@ impl v1::TaskReply {
     }
 }
 
-impl v1::TimelineTask {
-    pub(super) fn add_computed(&self, out: &mut impl Properties) {
-        add_zone(out, &self.zone);
-    }
-}
-
 impl v1::Run {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
         let id = self.id.unwrap_or_default();

@@ -56,7 +56,7 @@ const PAGES: [&str; 17] = [
     "/ui/cluster",
 ];
 /// Lists and single objects of the HTTP API.
-const API_PATHS: [&str; 8] = [
+const API_PATHS: [&str; 7] = [
     "/v1/status",
     "/v1/tasks",
     "/v1/tasks?failing",
@@ -64,7 +64,6 @@ const API_PATHS: [&str; 8] = [
     "/v1/tasks/heartbeat",
     "/v1/tasks/heartbeat/runs",
     "/v1/runs?state=failed",
-    "/v1/upcoming?to=1h",
 ];
 
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {

@@ -22,7 +22,6 @@ mod schema;
 mod steps;
 mod table;
 mod tasks;
-mod upcoming;
 mod wait;
 mod watch;
 

@@ -1,7 +1,7 @@
 //! The table of all routes. A test checks that each gRPC call either has a route or is listed as an exception, with a reason.
 
 use super::route::Route;
-use super::{access, alerts, cluster, jobs, openapi, output, poll, queues, runs, steps, tasks, upcoming, watch};
+use super::{access, alerts, cluster, jobs, openapi, output, poll, queues, runs, steps, tasks, watch};
 use std::sync::LazyLock;
 
 /// Returns all routes.
@@ -13,7 +13,6 @@ pub(super) fn routes() -> &'static [Route] {
             jobs::routes,
             steps::routes,
             output::routes,
-            upcoming::routes,
             queues::routes,
             watch::routes,
             cluster::routes,
@@ -34,7 +33,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     /// Calls without a route, each with the reason.
-    const CALLS_WITHOUT_ROUTE: [(Call, &str); 12] = [
+    const CALLS_WITHOUT_ROUTE: [(Call, &str); 13] = [
+        (Call::Timeline, "it feeds a page of the dashboard; programs read /tasks/{task}/next"),
         (Call::Minutes, "it feeds the charts of the dashboard; programs read /metrics"),
         (Call::Update, "PUT and PATCH of a task take If-Match"),
         (Call::Login, "`schedcli login` keeps the personal token where it is safe"),
