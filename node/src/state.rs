@@ -130,21 +130,6 @@ pub(crate) fn read_run(view: &impl View, id: RunId) -> Result<Option<Run>, Stora
     read_record(view, &Key::Run(id))
 }
 
-/// Returns the run that precedes `id` in the same task, skipping child runs.
-pub(crate) fn run_before(view: &impl View, mut id: RunId) -> Result<Option<Run>, StorageFault> {
-    let (first, _) = Key::task_runs_range(id.task, 0);
-    while let Some((key, value)) = view.scan_back(Table::Runs, &first, &Key::Run(id).encode(), 1)?.pop() {
-        let run: Run = decode_record(Table::Runs, &key, &value)?;
-        let Some(parent) = run.parent() else {
-            return Ok(Some(run));
-        };
-        // This run is a child, so skip all other children of the same parent as well.
-        let children = read_run(view, parent)?.and_then(|parent| parent.children);
-        id.number = children.map_or(run.id.number, |children| children.first);
-    }
-    Ok(None)
-}
-
 /// Returns an operation in the spool.
 pub(crate) fn spool_op(view: &impl View, seq: u64) -> Result<Option<SpoolOp>, StorageFault> {
     read_record(view, &Key::Spool(seq))

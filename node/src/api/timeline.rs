@@ -8,9 +8,9 @@ use super::tasks::task_filter::Filter;
 use super::tasks::task_lists::{INDEX_PAGE_SIZE, find_by_name_prefix};
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
+use crate::status;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
-use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
@@ -19,7 +19,7 @@ use sched_core::run::RunOutcome;
 use sched_core::schedule::{Calendars, NextOccurrence, Occurrences};
 use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key, keys, scan_waiting_queue};
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{StorageFault, Timestamp, run};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
 use std::collections::{HashMap, HashSet};
@@ -62,7 +62,7 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
     let search = SearchLimit::new(api.clock.clone());
     let read = move || {
         let past = match task {
-            Some(id) => TimelineRows::read_task(&view, id, range)?,
+            Some(id) => TimelineRows::default().with_tasks_first(&[id]),
             None => {
                 let past = TimelineRows::read_all(&view, range, &search)?.with_due_tasks(&view, range.1)?;
                 match call.text.as_str() {
@@ -111,30 +111,6 @@ impl TimelineRows {
             ended_at_unix_ms: ended_at.map(Timestamp::as_millis),
             state: state.into(),
         });
-    }
-
-    /// Reads the newest runs of one task.
-    fn read_task(view: &impl View, task: TaskId, (from, to): (Timestamp, Timestamp)) -> Result<Self, StorageFault> {
-        let mut past = Self::default();
-        past.order.push(task);
-        past.rows.insert(task, Row::default());
-        let mut below = u64::MAX;
-        for _ in 0..RUNS_AND_OCCURRENCES_PER_TASK_MAX {
-            let Some(run) = state::run_before(view, RunId::new(task, below))? else {
-                break;
-            };
-            below = run.id.number;
-            if run.scheduled_at < from || run.scheduled_at >= to {
-                continue;
-            }
-            let state = match run.state {
-                state if !state.is_terminal() => RunState::Pending,
-                run::RunState::Finished => RunState::Finished,
-                _ => RunState::Failed,
-            };
-            past.add_run(run.id, run.scheduled_at, run.ended_at, state);
-        }
-        Ok(past)
     }
 
     /// Reads the newest runs of all tasks.
