@@ -284,7 +284,7 @@ pub(crate) fn draw_span(range: Range, from: i64, to: i64, class: &str) -> String
 
 /// Draws the past and future runs of a task in a range.
 pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64) -> String {
-    let [mut finished, mut alive, mut cancelled, mut expected] = <[Path; 4]>::default();
+    let [mut finished, mut alive, mut expected] = <[Path; 3]>::default();
     let (mut failed, mut dense) = (String::new(), String::new());
     let usual = i64::try_from(task.usual_ms.unwrap_or(0)).unwrap_or(0);
     let part = |from: i64, to: i64| {
@@ -313,7 +313,6 @@ pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64)
                     path.to_svg("no")
                 );
             }
-            v1::RunState::Terminated => cancelled.add_rectangle(x, 8, width, 10),
             _ => alive.add_rectangle(x, 10, width, 6),
         }
     }
@@ -332,10 +331,9 @@ pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64)
         String::new()
     };
     format!(
-        "<svg viewBox=\"0 0 {WIDTH} 26\" preserveAspectRatio=\"none\" aria-hidden=\"true\">{dense}{}{}{}{failed}{}{line}</svg>",
+        "<svg viewBox=\"0 0 {WIDTH} 26\" preserveAspectRatio=\"none\" aria-hidden=\"true\">{dense}{}{}{failed}{}{line}</svg>",
         finished.to_svg("ok"),
         alive.to_svg("alive"),
-        cancelled.to_svg("open"),
         expected.to_svg("ahead")
     )
 }
