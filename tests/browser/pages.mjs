@@ -28,7 +28,6 @@ await test('pages', async open => {
   const box = await cause.boundingBox();
   assert(box.y + box.height < 800, `the cause is at ${box.y}`);
   assert.equal(await page.locator('pre.output .c1').first().textContent(), 'red');
-  assert.match(await page.textContent('.summary'), /No other run in the history of this task has failed/);
   assert.match(await page.textContent('main'), /Processor time\s*\d+ m?s\s*Peak memory\s*[\d.]+ MiB/);
 
   // Numbers equal the rows behind their links.
@@ -81,13 +80,4 @@ await test('pages', async open => {
   assert.equal((await json('get', String(fine))).state, 'QUEUED');
   await form.click('button.danger');
   await until('dequeued', async () => (await json('get', String(fine))).state === 'TERMINATED');
-
-  // The page of a failure says whether it has happened before.
-  await enqueue('--name', 'twice', '--manual', '--tries', '1', '--', '/bin/false');
-  for (const run of ['twice:1', 'twice:2']) {
-    await cli('run', 'twice');
-    await until(run, async () => (await json('get', run)).state === 'FAILED');
-  }
-  await form.goto(`${base}/ui/runs/${(await json('get', 'twice')).id}:2`);
-  assert.match(await form.textContent('.summary'), /1 other run of this task failed since .*, 1 for the same reason/);
 });

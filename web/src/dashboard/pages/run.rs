@@ -18,8 +18,6 @@ use sched_proto::v1::{self, RunState};
 
 /// Maximum number of attempts that get a link to their output. A run can have hundreds.
 const ATTEMPTS_MAX: u32 = 10;
-/// Maximum number of the task's failed runs that are checked for the same failure reason as the displayed run.
-const COMPARED_FAILURES_MAX: u32 = 100;
 
 #[derive(Template)]
 #[template(path = "run.html")]
@@ -61,11 +59,10 @@ type DetailRow = (String, Html);
 
 pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent, Problem> {
     let id = parse_run_id(run)?;
-    let (reply, newest, success, failed, lines) = tokio::try_join!(
+    let (reply, newest, success, lines) = tokio::try_join!(
         fetch_run(request, id),
         request.fetch_newest_runs(Some(id.task), &[], 1),
         request.fetch_newest_runs(Some(id.task), &[RunState::Finished], 1),
-        request.fetch_newest_runs(Some(id.task), &[RunState::Failed], COMPARED_FAILURES_MAX),
         request.explain(Subject::Run(id)),
     )?;
     let run = reply.run.unwrap_or_default();
@@ -94,13 +91,8 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         run: RunRow::new(request, &run),
         reason: run.reason.clone(),
         summary: summary(request, &run),
-        lines: match state {
-            // The page of a job has the exact numbers of its failed calls.
-            RunState::Failed if run.call.is_none() => vec![describe_other_failures(request, &run, &failed)],
-            // For an ended run, the `reason` field above is enough of an explanation.
-            _ if is_over => Vec::new(),
-            _ => lines,
-        },
+        // For an ended run, the `reason` field above is enough of an explanation.
+        lines: if is_over { Vec::new() } else { lines },
         may_run_again: !run.params.is_empty() && request.is_allowed(Call::Trigger),
         buttons: buttons(request, &run),
         // Parent and child runs get no links to the previous or next run, because the adjacent run numbers belong to child runs.
@@ -181,21 +173,6 @@ async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunRe
         return Ok(newer);
     }
     Ok(reply)
-}
-
-/// Returns a sentence that says how many other runs of the task failed, and how many failed for the same reason as `run`. `failed` holds
-/// the task's newest failed runs.
-fn describe_other_failures(request: &PageRequest, run: &v1::Run, failed: &[v1::Run]) -> String {
-    let others: Vec<&v1::Run> = failed.iter().filter(|other| other.id != run.id).collect();
-    let Some(oldest) = others.last() else {
-        return "No other run in the history of this task has failed.".to_owned();
-    };
-    format!(
-        "{} of this task failed since {}, {} for the same reason.",
-        format_count(others.len() as u64, "other run"),
-        request.clock.format_short(oldest.scheduled_at_unix_ms),
-        others.iter().filter(|other| other.reason == run.reason).count()
-    )
 }
 
 fn summary(request: &PageRequest, run: &v1::Run) -> String {
