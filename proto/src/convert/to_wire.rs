@@ -217,10 +217,7 @@ pub fn next_run(next: NextRun) -> v1::NextRun {
     let next = match next {
         NextRun::At(at) => Next::AtUnixMs(at.as_millis()),
         NextRun::Never => Next::Never(v1::NextRunNever {}),
-        NextRun::GaveUp { retry_at, searched_until } => Next::GaveUp(v1::NextRunGaveUp {
-            retry_at_unix_ms: retry_at.as_millis(),
-            searched_until_unix_ms: searched_until.as_millis(),
-        }),
+        NextRun::GaveUp { retry_at, .. } => Next::GaveUp(v1::NextRunGaveUp { retry_at_unix_ms: retry_at.as_millis() }),
     };
     v1::NextRun { next: Some(next) }
 }
