@@ -21,7 +21,8 @@ from .transport import PAUSE_MAX, Transport
 BATCH_ITEMS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
 #: Maximum time that one long-poll request waits, in seconds. The client notices an unresponsive node only after this time.
 WAIT_MAX = 5.0
-ENDED_STATES = ("FINISHED", "FAILED", "TERMINATED")
+#: A LOST run counts as ended, because it may stay so until an operator resolves it.
+ENDED_STATES = ("FINISHED", "FAILED", "TERMINATED", "LOST")
 
 
 class Record(dict[str, Any]):

@@ -21,7 +21,7 @@ class PartlyEnqueued(SchedError):
 
 
 class JobFailed(SchedError):
-    """The job has ended without a result. The message gives the reason, and an exception note holds the last part of the job's output."""
+    """The job has ended without a result, or is LOST. The message gives the reason, and a note holds the end of the job's output."""
 
 
 class JobCancelled(JobFailed):

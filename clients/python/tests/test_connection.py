@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from fake_node import CLUSTER, FakeNode, problem, token
 
-from sched_client import Client, errors
+from sched_client import App, Client, errors
 from sched_client.transport import NODE_TIMEOUT
 
 
@@ -160,3 +160,13 @@ def test_a_forked_process_looks_for_the_cluster_itself() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         command = [sys.executable, "-c", script, f"127.0.0.1:{silent.getsockname()[1]}", token(7)]
         subprocess.run(command, check=True, cwd=Path(__file__).parents[1])
+
+
+def test_a_lost_call_has_failed_and_a_cancel_does_not_dismiss_it() -> None:
+    with FakeNode() as node, Client(node.address, token=token(7)) as client:
+        handle = App("shop", client).job(name="f")(lambda: None).handle("1:1")
+        node.answers = 3 * [{"run": "1:1", "name": "shop.f", "state": "LOST", "reason": "the outcome is unknown"}]
+        with pytest.raises(errors.JobFailed, match="the outcome is unknown"):
+            handle.result(0)
+        handle.cancel()
+        assert not node.received("Idempotency-Key")

@@ -61,7 +61,7 @@ export class Stopped extends SchedError {}
 /** An argument or result is too large, does not match its schema, or cannot be represented in JSON. The message names the value. */
 export class InvalidValue extends SchedError {}
 
-/** The job has failed, and has no try left. */
+/** The job has failed and has no try left, or is LOST. */
 export class JobFailed extends SchedError {}
 
 /** The job was cancelled. */
