@@ -54,7 +54,9 @@ test("onStuck kills a blocked process, after it has reported the failure with it
   const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [null, "SIGKILL"]);
   await assert.rejects(handle.result(), /time limit/);
-  assert.equal((await readRun(app, handle)).output_tail, "last words\n");
+  const { output_tail, ran_ms } = await readRun(app, handle);
+  assert.equal(output_tail, "last words\n");
+  assert.ok(ran_ms >= 1000, `it ran for ${ran_ms} ms`);
 });
 
 test("onStuck kills a blocked process that has lost contact", async (t) => {

@@ -17,6 +17,8 @@ export interface StopCause {
 export class HeldAttempt {
   /** The time at which the session first saw that the handler had started. */
   startedAt: number | undefined;
+  /** The same moment on the wall clock, which `excuse` does not move. */
+  startedAtMs: number | undefined;
   progress: (Pick<RunningReport, "progress" | "message"> & { at: number }) | undefined;
   output: OutputTail | undefined;
   stop: (StopCause & { at: number }) | undefined;
@@ -59,7 +61,8 @@ export class HeldAttempt {
   }
 
   toEndedReport(ending: Ending): string {
-    const { attempt, started_at_ms, ended_at_ms } = ending;
+    // If the handler has not returned, the session ends the attempt, and the ending has no times.
+    const { attempt, started_at_ms = this.startedAtMs, ended_at_ms = Date.now() } = ending;
     // A handler that reacts to the abort signal may return normally without having finished its work. So an attempt that was asked to stop
     // counts as finished only if the signal did not affect its handler.
     const isDone = this.stop?.outcome === "stopped" && ending.outcome === "finished" && !ending.isDisturbed;

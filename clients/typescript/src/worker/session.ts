@@ -326,7 +326,10 @@ class Session {
 
   #checkAttempt(held: HeldAttempt, time: number, contactAt: number): void {
     if (this.#slots === 0 && this.#refuse(held)) return;
-    if (!this.#shared.isOpen(held.ticket)) held.startedAt ??= time;
+    if (!this.#shared.isOpen(held.ticket)) {
+      held.startedAt ??= time;
+      held.startedAtMs ??= Date.now();
+    }
     const limit = held.findExceededLimit(time, contactAt);
     if (limit) this.#stop(held, limit);
     const isPastGrace = this.#drain !== undefined && time >= this.#drain.abortAt;
