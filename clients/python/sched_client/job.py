@@ -164,6 +164,13 @@ class Job(Generic[P, R, D]):
         """Async version of :meth:`enqueue`. If the coroutine is cancelled, the job may still be enqueued."""
         return await offload(self.prepare(*args, **kwargs).enqueue)
 
+    @property
+    def delay(self) -> None:
+        """A hint for users of Celery. ``__getattr__`` would make type checkers accept any attribute."""
+        raise AttributeError(f"in place of delay and apply_async, use {self.name}.enqueue(…) or .options(delay=…).enqueue(…)")
+
+    apply_async = delay
+
     def handle(self, id: str) -> Handle[R]:
         """Returns the handle for an earlier call to this job. If ``id`` does not belong to such a call, the handle's methods raise
         :class:`NotFound`.

@@ -197,3 +197,9 @@ def test_a_frozen_exception_passes_through_hooks() -> None:
 
     with testing.capture(app, inline=True), pytest.raises(frozen):
         fail.enqueue()
+
+
+@pytest.mark.parametrize("name", ["delay", "apply_async"])
+def test_the_methods_of_celery_point_to_enqueue(name: str) -> None:
+    with pytest.raises(AttributeError, match=r"divide\.enqueue\("):
+        getattr(divide, name)(1, 2)
