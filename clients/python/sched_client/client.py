@@ -12,7 +12,7 @@ from typing import Any, Self
 from urllib.parse import quote, urlencode
 
 from .encoding import codec_of, to_json
-from .errors import NotFound, PartlyEnqueued, SchedError, Unreachable, from_problem
+from .errors import Denied, NotFound, PartlyEnqueued, SchedError, Unreachable, from_problem
 from .hooks import log
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
@@ -96,7 +96,13 @@ class Client:
             path += f"{'&' if '?' in path else '?'}{self._scope}"
         if wait:
             path += f"{'&' if '?' in path else '?'}wait={math.ceil(1000 * wait)}ms"
-        return self._transport.request(method, path, b"" if body is None else to_json(body), deadline=self.deadline, wait=wait)
+        content = b"" if body is None else body if isinstance(body, bytes) else to_json(body)
+        try:
+            return self._transport.request(method, path, content, deadline=self.deadline, wait=wait)
+        except (NotFound, Denied) as error:
+            if self._scope in path and self.namespace == os.environ.get("SCHED_NAMESPACE"):
+                error.problem["detail"] += f"; SCHED_NAMESPACE is {self.namespace}"
+            raise
 
     def enqueue(self, task: Task | Mapping[str, Any]) -> Accepted:
         """Submits a task document or a :class:`~sched_client.tasks.Task`. For a ``Task``, this also sets the ``id`` attribute."""
@@ -120,7 +126,7 @@ class Client:
         runs: list[str] = []
         try:
             for batch in _join_batches([call if isinstance(call, bytes) else to_json(call) for call in calls]):
-                runs += self._transport.request("POST", f"/v1/calls?{self._scope}", batch, deadline=self.deadline)["runs"]
+                runs += self.request("POST", f"/v1/calls?{self._scope}", batch)["runs"]
         except SchedError as error:
             if runs:
                 raise PartlyEnqueued(f"only the first {len(runs)} calls are known to be enqueued: {error}", runs) from error

@@ -1,6 +1,6 @@
 """Exceptions, with one class for each kind of error."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 
@@ -52,7 +52,7 @@ class Untrusted(SchedError):
 class Refused(SchedError):
     """The cluster has rejected the request. The message says what would be accepted."""
 
-    def __init__(self, problem: Mapping[str, Any]) -> None:
+    def __init__(self, problem: dict[str, Any]) -> None:
         super().__init__(problem)
         self.problem = problem
         """The node's problem document."""
@@ -105,6 +105,6 @@ _CLASSES = {
 }
 
 
-def from_problem(problem: Mapping[str, Any]) -> Refused:
+def from_problem(problem: dict[str, Any]) -> Refused:
     """Returns the exception that matches a problem document, the JSON body of an error response."""
     return _CLASSES.get(problem["code"], Refused)(problem)

@@ -74,9 +74,10 @@ class Transport:
         self._credentials = Credentials(token)
         if endpoints is None:
             endpoints = os.environ.get("SCHED_ENDPOINT") or self._credentials.endpoints or ENDPOINT_DEFAULT
-        self.addresses = list(dict.fromkeys(map(_authority, endpoints.split(",") if isinstance(endpoints, str) else endpoints)))
-        if not self.addresses:
-            raise ValueError(f"no endpoint is given; expected at least one, for example {ENDPOINT_DEFAULT}")
+        self.endpoints = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
+        self.cluster = "the cluster in SCHED_ENDPOINT" if self.endpoints == os.environ.get("SCHED_ENDPOINT") else "the cluster"
+        """What messages call the cluster."""
+        self.addresses = list(dict.fromkeys(map(_authority, self.endpoints.split(","))))
         self.preferred = self.addresses[0]
         self._avoid_until: dict[str, float] = {}
         self._answered_at = dict.fromkeys(self.addresses, -math.inf)
@@ -99,7 +100,7 @@ class Transport:
         """
         self._requested_at = time.monotonic()
         if self._requested_at < self._broken_until and self._process == os.getpid():
-            raise Unreachable(f"not sent: the cluster at {', '.join(self.addresses)} has not answered since an earlier request failed")
+            raise Unreachable(f"not sent: {self.cluster} at {self.endpoints} has not answered since an earlier request failed")
         try:
             return self._repeat(method, path, body, deadline, wait, check)
         except Unreachable:
@@ -135,7 +136,7 @@ class Transport:
                 # Give up if too little time is left. Another request would probably time out, which would change the error from "not sent"
                 # to "outcome unknown".
                 if failures and left < min(NODE_TIMEOUT, deadline / 10):
-                    raise _final_error(failures, deadline, is_unknown and bool(key))
+                    raise _final_error(self.cluster, failures, deadline, is_unknown and bool(key))
                 try:
                     answer = self.send(address, method, path, body, min(left, timeout), key)
                     if check:
@@ -238,11 +239,11 @@ def _decode_answer(response: http.client.HTTPResponse, content: bytes) -> Any:
     raise from_problem({**answer, "status": response.status})
 
 
-def _final_error(failures: dict[str, SchedError], deadline: float, is_unknown: bool) -> SchedError:
+def _final_error(cluster: str, failures: dict[str, SchedError], deadline: float, is_unknown: bool) -> SchedError:
     for error in failures.values():
         if isinstance(error, Overloaded) and not is_unknown:
             return error
-    lines = [f"no answer from the cluster within {deadline:g} s", *(f"  {address}: {error}" for address, error in failures.items())]
+    lines = [f"no answer from {cluster} within {deadline:g} s", *(f"  {address}: {error}" for address, error in failures.items())]
     if is_unknown:
         lines.append("the change may have been made; check before you repeat it")
     return Unreachable("\n".join(lines), is_unknown)

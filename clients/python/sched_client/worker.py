@@ -319,7 +319,7 @@ class Worker:
     def _warn(self, address: str, error: SchedError) -> None:
         if now() >= max(self._warn_at, self._pool.contact_at + WARNING_DELAY):
             self._warn_at = now() + WARNING_INTERVAL
-            log.warning("no contact with the cluster, still trying: %s: %s", address, error)
+            log.warning("no contact with %s, still trying: %s: %s", self._client._transport.cluster, address, error)
 
 
 def _version_of(jobs: dict[str, Any]) -> str:

@@ -170,3 +170,19 @@ def test_a_lost_call_has_failed_and_a_cancel_does_not_dismiss_it() -> None:
             handle.result(0)
         handle.cancel()
         assert not node.received("Idempotency-Key")
+
+
+def test_errors_name_the_variables_that_chose_the_nodes_and_the_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SCHED_ENDPOINT", "127.0.0.1:1")
+    monkeypatch.setenv("SCHED_NAMESPACE", "shop")
+    for endpoints in (None, "127.0.0.1:2"):
+        client = Client(endpoints, token=token(7), deadline=0.2)
+        for start in ("^no answer", "^not sent"):
+            with pytest.raises(errors.Unreachable, match=start) as raised:
+                client.get_status()
+            assert ("SCHED_ENDPOINT" in str(raised.value)) == (endpoints is None)
+    for namespace in (None, "other"):
+        with FakeNode() as node, pytest.raises(errors.NotFound) as missing:
+            node.answers = [problem(404, "not_found")]
+            Client(node.address, token=token(7), namespace=namespace).enqueue_calls([{}])
+        assert ("SCHED_NAMESPACE is shop" in str(missing.value)) == (namespace is None)

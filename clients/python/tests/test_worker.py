@@ -227,7 +227,7 @@ def test_a_worker_without_a_cluster_warns_and_can_be_stopped(tmp_path: Path, mon
     monkeypatch.setenv("SCHED_ENDPOINT", "127.0.0.1:1")
     with open(log := tmp_path / "log", "w") as output, subprocess.Popen([*WORKER, "sample_jobs:app", "--slots=1"], stderr=output) as worker:
         try:
-            eventually("a warning", lambda: "no contact with the cluster, still trying: 127.0.0.1:1" in log.read_text())
+            eventually("a warning", lambda: "no contact with the cluster in SCHED_ENDPOINT, still trying: 127.0.0.1:1" in log.read_text())
             worker.terminate()
             assert worker.wait(SOON) == 0
         finally:

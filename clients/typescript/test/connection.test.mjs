@@ -105,3 +105,15 @@ test("a small call overtakes the large calls that wait for their turn", async (t
   const place = server.calls.findIndex((call) => call["content-length"] === "2");
   assert.ok(place >= 0 && place < 48, `it came after ${place} large calls`);
 });
+
+test("errors name the variables that chose the nodes and the namespace", async (t) => {
+  setEnv(t, { SCHED_ENDPOINT: "127.0.0.1:1", SCHED_NAMESPACE: "shop" });
+  const enqueue = (app) => app.declare("send").enqueue();
+  const app = connect([], { endpoints: undefined, deadline: 200 });
+  await assert.rejects(enqueue(app), /SCHED_ENDPOINT has not answered within/);
+  await assert.rejects(enqueue(app), /not sent: .*SCHED_ENDPOINT/);
+  await assert.rejects(enqueue(connect([{ address: "127.0.0.1:2" }], { deadline: 200 })), /the cluster has not answered/);
+  const server = await startServer(t, { answer: () => ({ status: 404, detail: "no job" }) });
+  await assert.rejects(enqueue(connect([server])), /no job; SCHED_NAMESPACE is shop$/);
+  await assert.rejects(enqueue(connect([server], { namespace: "other" })), /no job$/);
+});

@@ -397,7 +397,7 @@ def _describe_app(app: App) -> dict[str, Any]:
         "jobs": _describe_jobs(jobs),
         "imports_jobs": app._imports_jobs,
         "has_outbox": app._relay is not None,
-        "client": {"endpoints": client._transport.addresses, "token": client._token, "namespace": client.namespace},
+        "client": {"endpoints": client._transport.endpoints, "token": client._token, "namespace": client.namespace},
     }
 
 

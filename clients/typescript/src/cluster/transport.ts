@@ -90,6 +90,11 @@ export class Transport {
     return this.#addresses.length;
   }
 
+  /** What messages call the cluster. */
+  get cluster(): string {
+    return !this.#options.endpoints && process.env.SCHED_ENDPOINT ? "the cluster in SCHED_ENDPOINT" : "the cluster";
+  }
+
   get namespace(): string {
     return (this.#options.namespace ?? process.env.SCHED_NAMESPACE) || "default";
   }
@@ -103,7 +108,7 @@ export class Transport {
   call<T>(request: Request, options: CallOptions = {}): Promise<T> {
     if ((this.#calledAt = now()) < this.#brokenUntil) {
       const nodes = this.#addresses.join(", ");
-      return Promise.reject(new Unreachable(`not sent: the cluster at ${nodes} has not answered since an earlier call failed`));
+      return Promise.reject(new Unreachable(`not sent: ${this.cluster} at ${nodes} has not answered since an earlier call failed`));
     }
     const { deadlineMs } = this.#options;
     const { waitMs } = options;
@@ -134,7 +139,7 @@ export class Transport {
     }
     if (Math.max(...this.#answeredAt.values()) < now() - this.#options.deadlineMs / 2) void this.#probeUntilAnswered();
     const details = [...errors].map(([address, error]) => `; ${address}: ${error.message}`).join("");
-    throw new Unreachable(`the cluster has not answered within ${this.#options.deadlineMs} ms${details}`);
+    throw new Unreachable(`${this.cluster} has not answered within ${this.#options.deadlineMs} ms${details}`);
   }
 
   /**
@@ -202,7 +207,11 @@ export class Transport {
       this.#disconnect(address, connection);
       throw new Error("the token has been replaced");
     }
-    throw new Refused(document as Problem);
+    const problem = document as Problem;
+    if ([403, 404].includes(answer.status) && request.path.endsWith(`namespace=${process.env.SCHED_NAMESPACE}`)) {
+      problem.detail += `; SCHED_NAMESPACE is ${process.env.SCHED_NAMESPACE}`;
+    }
+    throw new Refused(problem);
   }
 
   #disconnect(address: string, connection: Connection): void {

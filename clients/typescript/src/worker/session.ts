@@ -223,7 +223,7 @@ class Session {
     }
     // Warn only after contact is lost, so that the brief failures during a leader change cause no warning.
     if (!this.#shared.hasContact && now() - (this.#warnedAt ?? -Infinity) >= WARNING_MS) {
-      warn(`worker ${this.#options.name} has no contact with the cluster, and keeps trying: ${error.message}`);
+      warn(`worker ${this.#options.name} has no contact with ${this.#transport.cluster}, and keeps trying: ${error.message}`);
       this.#warnedAt = now();
     }
     this.#phase = "backing off";
