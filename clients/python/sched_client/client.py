@@ -12,7 +12,7 @@ from typing import Any, Self
 from urllib.parse import quote, urlencode
 
 from .encoding import codec_of, to_json
-from .errors import Denied, NotFound, PartlyEnqueued, SchedError, Unreachable, from_problem
+from .errors import Denied, NotFound, PartlyEnqueued, SchedError, Unreachable
 from .hooks import log
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
@@ -109,16 +109,6 @@ class Client:
         accepted = _to_accepted(self.request("POST", f"/v1/tasks?{self._scope}", task.document() if isinstance(task, Task) else task))
         if isinstance(task, Task):
             task.id = accepted.id
-        return accepted
-
-    def enqueue_many(self, documents: Iterable[Mapping[str, Any]]) -> list[Accepted]:
-        """Submits task documents in batches. If this raises an error, some tasks may already be accepted. Give each document a
-        ``request_id`` to make the call safe to repeat.
-        """
-        accepted: list[Accepted] = []
-        for batch in _join_batches([to_json(document) for document in documents]):
-            answer = self._transport.request("POST", f"/v1/batch?{self._scope}", batch, deadline=self.deadline, check=_check_batch)
-            accepted += map(_to_accepted, answer["results"])
         return accepted
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
@@ -275,12 +265,3 @@ def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
         if end == len(documents) or end - start == BATCH_ITEMS_MAX or size + len(documents[end]) > BATCH_BYTES_MAX:
             yield b"[%b]" % b",".join(documents[start:end])
             start, size = end, 0
-
-
-def _check_batch(answer: Mapping[str, Any]) -> None:
-    """Raises an error for the first rejected task in a batch. If that error is temporary, the transport sends the whole batch again.
-    Resending a batch never creates a task twice.
-    """
-    for result in answer["results"]:
-        if "code" in result:
-            raise from_problem(result)

@@ -16,7 +16,7 @@ import ssl
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -90,19 +90,16 @@ class Transport:
         self._trust: dict[tuple[str, str], ssl.SSLContext] = {}
         self._process = os.getpid()
 
-    def request(
-        self, method: str, path: str, body: bytes, *, deadline: float, wait: float = 0, check: Callable[[Any], None] | None = None
-    ) -> Any:
+    def request(self, method: str, path: str, body: bytes, *, deadline: float, wait: float = 0) -> Any:
         """Sends a request, and retries it on one node after another for up to ``deadline`` seconds.
 
-        ``wait`` is how long a node may delay its response in a long poll. ``check`` is called with a successful response, and raises an
-        error if the body contains a rejection.
+        ``wait`` is how long a node may delay its response in a long poll.
         """
         self._requested_at = time.monotonic()
         if self._requested_at < self._broken_until and self._process == os.getpid():
             raise Unreachable(f"not sent: {self.cluster} at {self.endpoints} has not answered since an earlier request failed")
         try:
-            return self._repeat(method, path, body, deadline, wait, check)
+            return self._repeat(method, path, body, deadline, wait)
         except Unreachable:
             if max(self._answered_at.values()) < time.monotonic() - deadline / 2:
                 self._open_breaker()
@@ -124,7 +121,7 @@ class Transport:
                 self.send(self.preferred, "GET", PROBE_PATH, b"", 2 * NODE_TIMEOUT)
         self._broken_until = -math.inf
 
-    def _repeat(self, method: str, path: str, body: bytes, deadline: float, wait: float, check: Callable[[Any], None] | None) -> Any:
+    def _repeat(self, method: str, path: str, body: bytes, deadline: float, wait: float) -> Any:
         key = "" if method == "GET" else f"once-{time.time_ns() // 1_000_000 + KEY_LIFETIME_MS}-{os.urandom(16).hex()}"
         allowance = wait + len(body) / BYTES_PER_SECOND
         until = time.monotonic() + deadline + allowance
@@ -139,8 +136,6 @@ class Transport:
                     raise _final_error(self.cluster, failures, deadline, is_unknown and bool(key))
                 try:
                     answer = self.send(address, method, path, body, min(left, timeout), key)
-                    if check:
-                        check(answer)
                     self._budget.record_answer()
                     return answer
                 except Refused as error:

@@ -122,8 +122,6 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
             c.move_task(first, "2037-01-01T00:00:00Z")
         with pytest.raises(errors.WrongState, match="not paused"):
             c.request("POST", "/v1/tasks/taken/resume")
-        with pytest.raises(errors.NameTaken):
-            c.enqueue_many([named])
         with pytest.raises(errors.Denied, match="role app"):
             Client(cluster.endpoints, token=cluster.create_token("shop", "app")).shutdown()
     with pytest.raises(errors.Unreachable) as nobody:
@@ -141,11 +139,6 @@ def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(cluster
     assert run.call["group_key"] == "7" and run.call["expires"].startswith("2037-03-01T09")
     assert job.prepare().document == {"job": "options.f", "args": {}}
     assert job._describe()["task"]["policy"] == {"group": "options.f:2", "time_limit": "120000ms", "priority": 1}
-
-
-def test_more_tasks_than_fit_into_a_request_are_enqueued_in_order(client: Client) -> None:
-    ids = [task.id for task in client.enqueue_many(80 * [{"action": {"queue": "large", "payload": "x" * 60_000}}])]
-    assert len(ids) == 80 and ids == sorted(set(ids)) and client.enqueue_many([]) == []
 
 
 def test_a_handle_neither_reads_nor_cancels_a_call_of_another_job(client: Client) -> None:

@@ -96,8 +96,8 @@ def test_a_new_token_in_the_file_is_noticed(tmp_path: Path, monkeypatch: pytest.
 def test_a_change_is_repeated_with_one_key() -> None:
     with FakeNode() as node, Client(node.address, token=token(7)) as client:
         accepted = {"id": 5, "state": "QUEUED"}
-        node.answers = [None, problem(503, "no_quorum"), {"results": [problem(429, "overloaded")]}, {"results": [accepted]}]
-        assert client.enqueue_many([{}])[0].id == 5
+        node.answers = [None, problem(503, "no_quorum"), problem(429, "overloaded"), accepted]
+        assert client.enqueue({}).id == 5
         client.start()
         *repeated, other = node.received("Idempotency-Key")
         assert repeated == 4 * repeated[:1] and other != repeated[0]
