@@ -5,10 +5,7 @@ from the node, over an unverified connection, and checks it against the fingerpr
 with that certificate as the only root of trust.
 """
 
-from __future__ import annotations
-
 import http.client
-import re
 import socket
 import ssl
 import threading
@@ -22,8 +19,8 @@ CLUSTER_NAME = "sched.internal"
 _TRUST_BYTES_MAX = 256 * 1024
 #: The errors that OpenSSL reports when the server does not speak TLS.
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
-_UTC_TIME, _GENERALIZED_TIME = rb"\x17\x0d\d{12}Z", rb"\x18\x0f\d{14}Z"
-_VALIDITY = re.compile(rb"(?<=\x30[\x1e\x20\x22])(%b|%b)(%b|%b)" % (2 * (_UTC_TIME, _GENERALIZED_TIME)))
+#: OpenSSL's `X509_V_FLAG_NO_CHECK_TIME`, for which `ssl` has no name.
+_VERIFY_NO_CHECK_TIME = 0x200000
 
 
 class Connection:
@@ -72,9 +69,9 @@ def fetch_trust(address: str, cluster: str, timeout: float) -> ssl.SSLContext:
     """Returns a TLS context that accepts only the nodes of the given cluster. Raises the same errors as :class:`Connection`."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # Accept a partial chain, so that the cluster's certificate is the root of trust even if a company's certificate authority has signed
-    # it.
-    tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    tls.load_verify_locations(cadata=_undated(_cluster_certificate(address, cluster, timeout)))
+    # it. Such a certificate expires, but only the fingerprint decides. So ignore the clock, as the Rust client does.
+    tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _VERIFY_NO_CHECK_TIME
+    tls.load_verify_locations(cadata=_cluster_certificate(address, cluster, timeout))
     tls.set_alpn_protocols(["http/1.1"])
     return tls
 
@@ -142,19 +139,3 @@ def _get_trust(address: str, timeout: float) -> bytes:
 def _interrupt(stream: ssl.SSLSocket) -> None:
     with suppress(OSError):
         stream.shutdown(socket.SHUT_RDWR)
-
-
-def _undated(certificate: bytes) -> bytes:
-    """Returns the certificate with its validity extended as far as its date format allows: until 2049, or until 9999.
-
-    Only the fingerprint should decide whether a certificate is trusted. But a certificate from a company's certificate authority expires,
-    and OpenSSL would then reject it. Changing the dates works because OpenSSL does not check the signature of a trust anchor.
-    """
-
-    def widest(found: re.Match[bytes]) -> bytes:
-        start, end = found.groups()
-        start = start[:2] + (b"700101000000Z" if len(start) == 15 else b"19700101000000Z")
-        end = end[:2] + (b"491231235959Z" if len(end) == 15 else b"99991231235959Z")
-        return start + end
-
-    return _VALIDITY.sub(widest, certificate, count=1)
