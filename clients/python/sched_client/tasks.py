@@ -11,16 +11,16 @@ A task's action is described as data and not as a method, because the cluster ru
 own code, use a command, or a job of an :class:`~sched_client.App`.
 """
 
-from __future__ import annotations
-
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 Instant = datetime | str
 
 
+@dataclass(eq=False)
 class Task:
     """A task document, as an object. ``id`` is set by :meth:`Client.enqueue <sched_client.Client.enqueue>`.
 
@@ -28,41 +28,22 @@ class Task:
     ``{"tries": 3}``. ``name`` is unique in the namespace.
     """
 
-    def __init__(
-        self,
-        action: Mapping[str, Any],
-        schedule: Mapping[str, Any] | None = None,
-        *,
-        name: str | None = None,
-        policy: Mapping[str, Any] | None = None,
-        owner: str = "",
-        description: str = "",
-        labels: Mapping[str, str] | None = None,
-        late_ok: bool = False,
-    ) -> None:
+    action: Mapping[str, Any]
+    schedule: dict[str, Any] = field(default_factory=dict)
+    _: KW_ONLY
+    name: str | None = None
+    policy: Mapping[str, Any] | None = None
+    owner: str = ""
+    description: str = ""
+    labels: Mapping[str, str] | None = None
+    late_ok: bool = False
+
+    def __post_init__(self) -> None:
         self.id: int | None = None
-        self.schedule: dict[str, Any] = dict(schedule or {})
-        self.action: dict[str, Any] = dict(action)
-        self.policy: dict[str, Any] = dict(policy or {})
-        self.name = name
-        self.owner = owner
-        self.description = description
-        self.labels: dict[str, str] = dict(labels or {})
-        self.late_ok = late_ok
 
     def document(self) -> dict[str, Any]:
         """Returns the task document; fields that are not set are left out."""
-        fields = {
-            "name": self.name,
-            "schedule": self.schedule,
-            "action": self.action,
-            "policy": self.policy,
-            "owner": self.owner,
-            "description": self.description,
-            "labels": self.labels,
-            "late_ok": self.late_ok,
-        }
-        return {field: value for field, value in fields.items() if value}
+        return _omit_empty({part.name: getattr(self, part.name) for part in fields(self)})
 
     # Accessors with the method names that Indico's task classes use.
 
@@ -98,20 +79,11 @@ class PeriodicTask(Task):
         action: Mapping[str, Any] | None = None,
         *,
         tz: str | None = None,
-        name: str | None = None,
-        policy: Mapping[str, Any] | None = None,
-        owner: str = "",
-        description: str = "",
-        labels: Mapping[str, str] | None = None,
+        dtstart: Instant | None = None,
         **rule: Any,
     ) -> None:
-        text, dtstart = _rule_text(frequency, rule)
-        schedule: dict[str, Any] = {"rrule": [text]}
-        if dtstart is not None:
-            schedule["dtstart"] = dtstart
-        if tz is not None:
-            schedule["tz"] = tz
-        super().__init__(action or {}, schedule, name=name, policy=policy, owner=owner, description=description, labels=labels)
+        options = {part.name: rule.pop(part.name) for part in fields(self) if part.name in rule}
+        super().__init__(action or {}, _omit_empty({"rrule": [_rule_text(frequency, rule)], "dtstart": dtstart, "tz": tz}), **options)
 
 
 class SampleOneShotTask(OneShotTask):
@@ -144,11 +116,7 @@ class SendMailTask(OneShotTask):
         text: str = "",
         **options: Any,
     ) -> None:
-        mail = {"to": _to_list(toAddr), "subject": subject, "text": text}
-        if fromAddr is not None:
-            mail["from"] = fromAddr
-        if ccAddr:
-            mail["cc"] = _to_list(ccAddr)
+        mail = {"to": _to_list(toAddr), "subject": subject, "text": text} | _omit_empty({"from": fromAddr, "cc": _to_list(ccAddr or ())})
         super().__init__(start, {"mail": mail}, **options)
 
 
@@ -178,30 +146,24 @@ class HTTPTask(OneShotTask):
         headers: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        action: dict[str, Any] = {"http": f"{method} {url}"}
-        if body:
-            action["body"] = body
-        if headers:
-            action["headers"] = headers
-        super().__init__(start, action, **options)
+        super().__init__(start, _omit_empty({"http": f"{method} {url}", "body": body, "headers": headers}), **options)
 
 
-def now() -> datetime:
-    """Returns this machine's time as an aware ``datetime`` in UTC, like Indico's ``nowutc``."""
+def nowutc() -> datetime:
+    """Returns this machine's time as an aware ``datetime`` in UTC."""
     return datetime.now(UTC)
 
 
-nowutc = now
+def _omit_empty(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value}
 
 
-def _rule_text(frequency: Any, options: Mapping[str, Any]) -> tuple[str, Instant | None]:
-    """Converts dateutil-style arguments to an RRULE string. Returns that string and ``dtstart``.
+def _rule_text(frequency: Any, options: Mapping[str, Any]) -> str:
+    """Converts dateutil-style arguments to an RRULE string.
 
     ``frequency`` is one of dateutil's constants (``rrule.MINUTELY``), its name, or a string that is a rule already.
     """
-    names: Sequence[str] = ("YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MINUTELY", "SECONDLY")
-    options = {key: value for key, value in options.items() if value is not None}
-    dtstart = options.pop("dtstart", None)
+    names = ("YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MINUTELY", "SECONDLY")
     if isinstance(frequency, int) and 0 <= frequency < len(names):
         parts = [f"FREQ={names[frequency]}"]
     elif isinstance(frequency, str) and frequency.upper() in names:
@@ -211,23 +173,18 @@ def _rule_text(frequency: Any, options: Mapping[str, Any]) -> tuple[str, Instant
     else:
         raise ValueError(f"{frequency!r} is no frequency; expected one of {', '.join(names)}")
     for key, value in options.items():
+        if value is None:
+            continue
         if key == "until":
-            parts.append(f"UNTIL={value.astimezone(UTC):%Y%m%dT%H%M%SZ}" if value.tzinfo else f"UNTIL={value:%Y%m%dT%H%M%S}")
-        elif key == "wkst":
-            parts.append(f"WKST={_weekday(value)}")
-        elif key in ("byweekday", "byday"):
-            parts.append(f"BYDAY={_list(value, _weekday)}")
-        elif key in ("interval", "count"):
-            parts.append(f"{key.upper()}={int(value)}")
-        elif re.fullmatch(r"by(month|monthday|yearday|weekno|hour|minute|second|setpos|easter)", key):
-            parts.append(f"{key.upper()}={_list(value, lambda number: str(int(number)))}")
+            text = f"{value.astimezone(UTC):%Y%m%dT%H%M%SZ}" if value.tzinfo else f"{value:%Y%m%dT%H%M%S}"
+        elif key in ("wkst", "byweekday", "byday"):
+            text = ",".join(map(_weekday, _to_list(value)))
+        elif re.fullmatch(r"interval|count|by(month|monthday|yearday|weekno|hour|minute|second|setpos|easter)", key):
+            text = ",".join(str(int(number)) for number in _to_list(value))
         else:
             raise TypeError(f"{key} is no part of a rule; expected dateutil's arguments, for example interval=5")
-    return ";".join(parts), dtstart
-
-
-def _list(value: Any, text: Callable[[Any], str]) -> str:
-    return ",".join(map(text, _to_list(value)))
+        parts.append(f"{key.replace('weekday', 'day').upper()}={text}")
+    return ";".join(parts)
 
 
 def _to_list(value: Any) -> list[Any]:
