@@ -8,14 +8,13 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 
 from .hooks import around
 from .process.child import load_app
 from .process.output import relayed_output
-from .process.pool import ProcessLimits, log
-from .worker import Settings, Worker
+from .process.pool import Settings, log
+from .worker import Worker
 
 #: The highest value that nodes accept for a worker's ``--slots`` and ``--prefetch``.
 SLOTS_MAX = 1000
@@ -23,8 +22,7 @@ SLOTS_MAX = 1000
 RELOAD_INTERVAL = 0.5
 
 
-def parse_command_line() -> Callable[[], int]:
-    """Returns the function that does what the command line says, and returns the exit code."""
+def parse_command_line() -> Settings:
     verbs = argparse.ArgumentParser(prog="python -m sched_client")
     add_verb = verbs.add_subparsers(required=True, dest="verb").add_parser
     add_verb("relay", help="only relay the outbox, for workers that scale to zero").add_argument("target", metavar="MODULE:APP")
@@ -36,29 +34,38 @@ def parse_command_line() -> Callable[[], int]:
     add("--prefetch", metavar="N", type=int, help="jobs in reserve [default: some, while jobs end quickly]")
     add("--queue", metavar="NAME", action="append", default=[], help="serve only this queue; may be repeated [default: all of the app]")
     add("--name", default=f"{socket.gethostname()}-{os.urandom(3).hex()}", help="unique name [default: the host's, with a random suffix]")
-    add("--label", metavar="K=V", action="append", default=[], help="label for the policies require and prefer; may be repeated")
+    add(
+        "--label",
+        metavar="K=V",
+        type=lambda text: text.split("=", 1),
+        action="append",
+        default=[],
+        help="label for the policies require and prefer; may be repeated",
+    )
     add("--grace", metavar="SECONDS", type=float, default=20, help="time for running jobs after SIGTERM [default: 20]")
-    add("--max-jobs", metavar="N", type=int, help="replace a process after this many jobs [default: no limit]")
-    add("--max-memory", metavar="MIB", type=int, help="replace a process above this size after a job [default: when it has doubled]")
+    add("--max-jobs", metavar="N", type=int, default=math.inf, help="replace a process after this many jobs [default: no limit]")
+    add(
+        "--max-memory",
+        metavar="MIB",
+        type=int,
+        default=math.inf,
+        help="replace a process above this size after a job [default: when it has doubled]",
+    )
     add("--reload", action="store_true", help="start again when a Python file below this folder changes; for development")
-    flags = verbs.parse_args()
+    flags = verbs.parse_args(namespace=Settings())
     if flags.verb == "relay":
-        return lambda: relay(flags.target)
+        return flags
     for name, least, most in (("processes", 1, SLOTS_MAX), ("slots", 1, SLOTS_MAX), ("prefetch", 0, SLOTS_MAX), ("grace", 0, 86400)):
         if (value := getattr(flags, name)) is not None and not least <= value <= most:
             parser.error(f"--{name}: {value}; expected {least} to {most}")
-    if any(limit is not None and limit < 1 for limit in (flags.max_jobs, flags.max_memory)):
+    if min(flags.max_jobs, flags.max_memory) < 1:
         parser.error("--max-jobs and --max-memory: expected at least 1")
-    if not all("=" in label for label in flags.label):
+    if any(len(label) < 2 for label in flags.label):
         parser.error("--label: expected K=V")
     processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    processes = flags.processes or min(processors or 1, flags.slots or SLOTS_MAX)
-    labels = dict(label.split("=", 1) for label in flags.label)
-    limits = ProcessLimits(flags.max_jobs or math.inf, 2**20 * (flags.max_memory or math.inf))
-    settings = Settings(
-        flags.target, flags.name, processes, flags.slots or processes, flags.prefetch, flags.queue, labels, flags.grace, limits
-    )
-    return lambda: asyncio.run((work_and_reload if flags.reload else work)(settings))
+    flags.processes = flags.processes or min(processors or 1, flags.slots or SLOTS_MAX)
+    flags.slots = flags.slots or flags.processes
+    return flags
 
 
 def relay(target: str) -> int:
@@ -71,11 +78,9 @@ def relay(target: str) -> int:
 
 
 async def work(settings: Settings) -> int:
-    return await Worker(settings).run()
-
-
-async def work_and_reload(settings: Settings) -> int:
-    """Replaces the worker after each change of the sources. A worker that fails, as after a syntax error, waits for the next change."""
+    if not settings.reload:
+        return await Worker(settings).run()
+    # Replace the worker after each change of the sources. A worker that fails, as after a syntax error, waits for the next change.
     while True:
         worker, sources = Worker(settings), read_change_times()
         running = asyncio.create_task(worker.run())
@@ -101,7 +106,7 @@ def read_change_times() -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    main = parse_command_line()
+    settings = parse_command_line()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     with relayed_output():
-        sys.exit(main())
+        sys.exit(relay(settings.target) if settings.verb == "relay" else asyncio.run(work(settings)))

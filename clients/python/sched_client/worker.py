@@ -14,7 +14,6 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -23,7 +22,7 @@ from pydantic_core import to_json
 from .client import Client
 from .errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
 from .hooks import FAILURE_JOB
-from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, ProcessLimits, log
+from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, Settings, log
 from .process.supervisor import now
 from .transport import PAUSE_MIN
 
@@ -52,21 +51,6 @@ WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
 PUBLISH_INTERVAL, PUBLISH_RETRY = 10.0, 2.0
 
 
-@dataclass(frozen=True)
-class Settings:
-    """A worker's settings, from its command line."""
-
-    target: str
-    name: str
-    processes: int
-    slots: int
-    prefetch: int | None
-    queues: list[str]
-    labels: dict[str, str]
-    grace: float
-    limits: ProcessLimits
-
-
 class Worker:
     """A worker's main loop. It runs on one event loop, and only its requests use other threads."""
 
@@ -74,7 +58,7 @@ class Worker:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._pool = Pool(settings.target, settings.name, settings.processes, settings.slots, settings.limits, self._on_news)
+        self._pool = Pool(settings, self._on_news)
         self._identity: dict[str, Any] = {"worker": settings.name, "instance": os.urandom(16).hex()}
         # The jobs whose version the cluster has seen in the labels of a poll. Only these may be published.
         self._announced: dict[str, Any] | None = None
@@ -130,7 +114,7 @@ class Worker:
         app, jobs = self._pool.app.result(), self._pool.jobs
         labels = {"app": app["name"], "app-namespace": self._client.namespace, "app-version": _version_of(jobs)}
         queues = sorted({*app["queues"], *(job["task"]["action"]["queue"] for name, job in jobs.items() if name != FAILURE_JOB)})
-        self._identity.update(queues=self._settings.queues or queues, labels=self._settings.labels | labels)
+        self._identity.update(queues=self._settings.queue or queues, labels=dict(self._settings.label) | labels)
 
     async def _poll_until_left(self) -> None:
         transport, failures = self._client._transport, 0

@@ -46,12 +46,21 @@ IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
 RELAY_PLACE = -1
 
 
-@dataclass(frozen=True)
-class ProcessLimits:
-    """A process is replaced once it has run this many jobs, or if it has this many resident bytes after a job."""
+class Settings:
+    """A worker's flags. The parser of the command line fills them in."""
 
-    jobs_max: float
-    bytes_max: float
+    verb: str
+    target: str
+    name: str
+    processes: int
+    slots: int
+    prefetch: int | None
+    queue: list[str]
+    label: list[list[str]]
+    grace: float
+    max_jobs: float
+    max_memory: float
+    reload: bool
 
 
 @dataclass(eq=False, slots=True)
@@ -147,7 +156,7 @@ class Child(asyncio.BufferedProtocol):
 class Pool:
     """Starts attempts, and enforces their limits. Calls ``on_news`` whenever an attempt's report is ready, or ``jobs`` has changed."""
 
-    def __init__(self, target: str, worker: str, processes: int, slots: int, limits: ProcessLimits, on_news: Callable[[], None]) -> None:
+    def __init__(self, settings: Settings, on_news: Callable[[], None]) -> None:
         self.app: asyncio.Future[dict[str, Any]] = asyncio.Future()
         """The application's description, once all processes have imported it."""
         self.jobs: dict[str, Any] = {}
@@ -157,11 +166,16 @@ class Pool:
         """When the last successful poll was sent."""
         self.done_count = 0
         """Attempts that have started and ended."""
-        self._command = [sys.executable, "-m", "sched_client.process.child", target, worker, str(limits.bytes_max)]
-        self._jobs_max = limits.jobs_max
-        self._target = target
-        self._processes = processes
-        self._slots = slots
+        self._command = [
+            sys.executable,
+            "-m",
+            "sched_client.process.child",
+            settings.target,
+            settings.name,
+            str(2**20 * settings.max_memory),
+        ]
+        self._settings = settings
+        self._processes, self._slots = settings.processes, settings.slots
         self._on_news = on_news
         self._children: list[Child] = []
         self._waiting = deque[Attempt]()
@@ -213,7 +227,7 @@ class Pool:
             child.attempts[attempt.id] = self._waiting.popleft()
             child.is_shared = may_share
             child.started_count += 1
-            child.is_ready = child.started_count < self._jobs_max
+            child.is_ready = child.started_count < self._settings.max_jobs
             attempt.child = child
             attempt.started_at = attempt.progressed_at = now()
             self._running += 1
@@ -300,9 +314,9 @@ class Pool:
                 pause = 0
                 continue
             if not self.app.done():
-                raise SchedError(f"cannot load {self._target}: its process {cause}")
+                raise SchedError(f"cannot load {self._settings.target}: its process {cause}")
             pause = min(max(2 * pause, IMPORT_PAUSE_MIN), IMPORT_PAUSE_MAX)
-            log.error("cannot load %s: its process %s; trying again in %g s", self._target, cause, pause)
+            log.error("cannot load %s: its process %s; trying again in %g s", self._settings.target, cause, pause)
             await asyncio.sleep(pause)
         await asyncio.gather(*processes)
 
