@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar, Unpack, overload
 from .client import Client
 from .context import Context
 from .hooks import FAILURE_JOB, Failure, Hooks, around, fit_headers, logging_errors, to_hook
-from .job import Backend, Call, Handle, Job, JobOptions, P, R, offload
+from .job import Call, Handle, Job, JobOptions, P, R, offload
 
 EnqueueHook = TypeVar("EnqueueHook", bound=Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]])
 AttemptHook = TypeVar("AttemptHook", bound=Callable[[Context], Iterator[None]])
@@ -40,7 +40,8 @@ class App:
         self.name = name
         self.jobs: dict[str, Job[..., Any, Any]] = {}
         self._client = client
-        self._capture: Backend | None = None
+        # `testing.capture` puts its queue here, which has those methods of a client that jobs use.
+        self._capture: Client | None = None
         self._hooks = Hooks()
         self._relay: Callable[..., None] | None = None
 
@@ -133,7 +134,7 @@ class App:
             return store([{**call.document, **extra} for call in calls])
 
     @property
-    def _backend(self) -> Backend:
+    def _backend(self) -> Client:
         return self._capture or self.client
 
     def _find_job(self, name: str) -> Job[..., Any, Any] | None:

@@ -16,7 +16,7 @@ from datetime import datetime
 from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 from uuid import UUID
 
-from .client import ENDED_STATES, Record
+from .client import ENDED_STATES, Client, Record
 from .context import ErrorClasses
 from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_json, to_seconds, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
@@ -75,18 +75,6 @@ class CallOptions(TypedDict, total=False):
     request_id: str
 
 
-class Backend(Protocol):
-    """The subset of :class:`Client` methods that is used by jobs. Tests can provide their own implementation."""
-
-    def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes], /) -> list[str]: ...
-    def get_run(self, run: str, /) -> Record: ...
-    def wait(self, run: str, timeout: float | None, /) -> Record: ...
-    def cancel_run(self, run: str, /) -> None: ...
-    def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None: ...
-    def find_run(self, *, task: str, key: str) -> str | None: ...
-    def put_task(self, name: str, document: Mapping[str, Any] | None, /) -> None: ...
-
-
 class JobOwner(Protocol):
     """The part of an :class:`App` that its jobs use."""
 
@@ -97,7 +85,7 @@ class JobOwner(Protocol):
     def _send(self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]) -> R: ...
 
     @property
-    def _backend(self) -> Backend: ...
+    def _backend(self) -> Client: ...
 
 
 class Job(Generic[P, R, D]):
@@ -272,7 +260,7 @@ class Handle(Generic[R]):
 
     id: str
     job: Job[..., R, Any] = field(compare=False)
-    _backend: Backend = field(compare=False, repr=False)
+    _backend: Client = field(compare=False, repr=False)
     _needs_check: bool = field(default=False, compare=False, repr=False)
 
     def result(self, timeout: Duration | None = None) -> R:
