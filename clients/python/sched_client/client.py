@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Self
+from typing import Any, Self, cast
 from urllib.parse import quote, urlencode
 
 from .encoding import codec_of, to_json
@@ -35,14 +35,14 @@ class Record(dict[str, Any]):
             raise AttributeError(name) from None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Accepted:
     """Summary of a task, which the cluster returns after it has accepted a change to the task."""
 
     id: int
-    name: str | None
+    name: str | None = None
     state: str
-    next_run: datetime | None
+    next_run: datetime | None = None
 
 
 TaskRef = int | str | Task | Accepted
@@ -106,7 +106,7 @@ class Client:
 
     def enqueue(self, task: Task | Mapping[str, Any]) -> Accepted:
         """Submits a task document or a :class:`~sched_client.tasks.Task`. For a ``Task``, this also sets the ``id`` attribute."""
-        accepted = _to_accepted(self.request("POST", f"/v1/tasks?{self._scope}", task.document() if isinstance(task, Task) else task))
+        accepted = self._change("POST", f"/v1/tasks?{self._scope}", task.document() if isinstance(task, Task) else task)
         if isinstance(task, Task):
             task.id = accepted.id
         return accepted
@@ -137,7 +137,7 @@ class Client:
     def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
         """Creates or replaces the task with this name. With ``None``, dequeues the task if it exists."""
         if document is not None:
-            self.request("PUT", self._task_path(name), document)
+            self.request("PUT", _task_path(name), document)
             return
         with suppress(NotFound):
             self.dequeue(name)
@@ -148,33 +148,33 @@ class Client:
 
     def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None:
         """Answers a wait of a run (``"42:3"``). With ``key``, ``subject`` is the job whose call gets the answer."""
-        path = f"{_run_path(subject)}/answer" if key is None else self._task_path(subject, "/answer")
+        path = (_run_path(subject) if key is None else _task_path(subject)) + "/answer"
         reply = self.request("POST", path, {"name": name, "key": key, "value": codec_of(Any).encode("value", value)})
         for warning in reply.get("warnings", ()):
             log.warning("%s", warning)
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:
         """Removes a task from the queue permanently. ``kill`` also cancels the task's runs that have not ended."""
-        return _to_accepted(self.request("DELETE", self._task_path(task) + ("&kill=true" if kill else "")))
+        return self._change("DELETE", _task_path(task) + ("?kill=true" if kill else ""))
 
     def move_task(self, task: TaskRef, start: datetime | str) -> Accepted:
         """Changes a task's start. Depending on the schedule, that is the run time of a one-shot task, the event time of an alarm, or the
         start of a recurrence rule.
         """
-        return _to_accepted(self.request("POST", self._task_path(task, "/move"), {"at": start}))
+        return self._change("POST", _task_path(task) + "/move", {"at": start})
 
     def get_task(self, task: TaskRef) -> Record:
         """Reads a task, by id or name."""
-        return Record(self.request("GET", self._task_path(task)))
+        return Record(self.request("GET", _task_path(task)))
 
     def run_task(self, task: TaskRef, params: Mapping[str, str] | None = None) -> str | None:
         """Runs a task now. Returns the run's id, or ``None`` while the scheduler is shut down."""
-        run: str | None = self.request("POST", self._task_path(task, "/run"), {"params": params or {}})["run"]
+        run: str | None = self.request("POST", _task_path(task) + "/run", {"params": params or {}})["run"]
         return run
 
     def start_failed_task(self, task: TaskRef) -> str:
         """Gives the newest failed run of a task a new round of tries, and returns the run."""
-        for failed in self._list(self._task_path(task, "/runs") + "&state=failed", "runs"):
+        for failed in self._list(_task_path(task) + "/runs?state=failed", "runs"):
             return str(self.request("POST", f"/v1/runs/{failed.run}/retry")["run"])
         raise SchedError(f"task {task} has no failed run")
 
@@ -185,7 +185,7 @@ class Client:
         For a run, returns that run. For a task, returns its newest run, or the task itself if it never ran.
         """
         is_run = isinstance(subject, str) and ":" in subject and subject.rpartition(":")[2].isdecimal()
-        path = f"/v1/runs/{subject}" if is_run else self._task_path(subject)
+        path = f"/v1/runs/{subject}" if is_run else _task_path(subject)
         until = math.inf if timeout is None else time.monotonic() + timeout
         while True:
             try:
@@ -232,11 +232,8 @@ class Client:
     getStatus = get_status
     getTask = get_task
 
-    def _task_path(self, task: TaskRef, verb: str = "") -> str:
-        name = (task.id or task.name) if isinstance(task, (Task, Accepted)) else task
-        if name is None:
-            raise ValueError("the task is not enqueued, and has no name")
-        return f"/v1/tasks/{quote(str(name), safe='')}{verb}?{self._scope}"
+    def _change(self, method: str, path: str, body: object = None) -> Accepted:
+        return cast(Accepted, codec_of(Accepted).decode("reply", self.request(method, path, body)))
 
     def _list(self, path: str, field: str) -> Iterator[Record]:
         page = self.request("GET", path)
@@ -246,16 +243,18 @@ class Client:
             yield from map(Record, page[field])
 
 
+def _task_path(task: TaskRef) -> str:
+    name = (task.id or task.name) if isinstance(task, (Task, Accepted)) else task
+    if name is None:
+        raise ValueError("the task is not enqueued, and has no name")
+    return f"/v1/tasks/{quote(str(name), safe='')}"
+
+
 def _run_path(run: str) -> str:
     # The id may come from a visitor of a web site, who must not be able to choose the route.
     if not re.fullmatch(r"[1-9][0-9]{0,17}:[1-9][0-9]{0,17}", str(run)):
         raise NotFound({"status": 404, "code": "not_found", "detail": f"{run!r} is not the id of a run, such as '42:7'"})
     return f"/v1/runs/{run}"
-
-
-def _to_accepted(answer: Mapping[str, Any]) -> Accepted:
-    next_run = answer.get("next_run")
-    return Accepted(answer["id"], answer.get("name"), answer["state"], datetime.fromisoformat(next_run) if next_run else None)
 
 
 def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
