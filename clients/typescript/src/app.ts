@@ -141,7 +141,7 @@ export class App {
     }
     const wait = query.get("wait");
     const waitMs = wait && method === "GET" ? toMilliseconds("wait", wait) : undefined;
-    return transport.call({ method, path, body: JSON.stringify(body) }, { waitMs });
+    return transport.call(method, path, JSON.stringify(body), waitMs);
   }
 
   #cluster(): ClusterBackend {

@@ -1,17 +1,14 @@
 import type { EnqueuedCalls, TaskDocument } from "../api.js";
-import { PartlyEnqueued, Refused } from "../errors.js";
+import { PartlyEnqueued } from "../errors.js";
 import type { Handle } from "../handle.js";
 import type { Headers } from "../hooks.js";
 import { type AnyJob, type Backend, encodeOptions, type EnqueueOptions } from "../job.js";
 import { ClusterHandle, sendAnswer } from "./handle.js";
-import { Transport, type TransportOptions } from "./transport.js";
+import { ignoring, Transport, type TransportOptions } from "./transport.js";
 
 /** Maximum size of a batch, which becomes one entry of the cluster's log. A larger call is sent alone. */
 const BATCH_CALLS_MAX = 500;
 const BATCH_BYTES_MAX = 1024 * 1024;
-/** Timeout for the first try of a large request. It is long, because an early retry would only add to the load of a slow cluster. */
-const LARGE_TRY_MS = 8000;
-const LARGE_BYTES_MIN = 16 * 1024;
 
 export class ClusterBackend implements Backend {
   // This field is private, so that logging an `App` does not reveal the token.
@@ -53,13 +50,7 @@ export class ClusterBackend implements Backend {
   }
 
   async #post(body: string | Buffer): Promise<string[]> {
-    return (await this.request<EnqueuedCalls>(this.transport.inNamespace("/calls"), body)).runs;
-  }
-
-  /** Sends a POST, or without a body a GET. */
-  request<Reply>(path: string, body?: string | Buffer): Promise<Reply> {
-    const tryMs = body && body.length >= LARGE_BYTES_MIN ? LARGE_TRY_MS : undefined;
-    return this.transport.call({ method: body ? "POST" : "GET", path, body }, { tryMs });
+    return (await this.#call<EnqueuedCalls>("POST", "/calls", {}, body)).runs;
   }
 
   answer(job: AnyJob, body: string): Promise<unknown> {
@@ -67,20 +58,21 @@ export class ClusterBackend implements Backend {
   }
 
   async find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined> {
-    const path = this.transport.inNamespace("/runs", { task: job.taskName, key, limit: "1" });
-    const page = await this.transport.call<{ runs: { run: string }[] }>({ method: "GET", path }).catch(ignoreNotFound);
+    const page = await this.#call<{ runs: { run: string }[] }>("GET", "/runs", { task: job.taskName, key, limit: "1" }).catch(
+      ignoring(404),
+    );
     return page?.runs[0] && this.handle(job, page.runs[0].run);
   }
 
   async putTask(name: string, task?: TaskDocument): Promise<void> {
-    const path = this.transport.inNamespace(`/tasks/${encodeURIComponent(name)}`);
-    if (task) await this.transport.call({ method: "PUT", path, body: JSON.stringify(task) });
-    else await this.transport.call({ method: "DELETE", path }).catch(ignoreNotFound);
+    const path = `/tasks/${encodeURIComponent(name)}`;
+    if (task) await this.#call("PUT", path, {}, JSON.stringify(task));
+    else await this.#call("DELETE", path).catch(ignoring(404));
   }
-}
 
-function ignoreNotFound(error: unknown): undefined {
-  if (!(error instanceof Refused && error.problem.status === 404)) throw error;
+  #call<Reply>(method: string, path: string, query = {}, body?: string | Buffer): Promise<Reply> {
+    return this.transport.call(method, this.transport.inNamespace(path, query), body);
+  }
 }
 
 /** Returns the bodies of the requests that carry the calls. `head` is a call without its argument. */

@@ -6,7 +6,7 @@ import type { Handle, Status } from "../handle.js";
 import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
 import { encodeValue } from "../values.js";
-import type { Transport } from "./transport.js";
+import { ignoring, type Transport } from "./transport.js";
 
 /** Maximum duration of one long poll. The limit lets the client notice an unresponsive node, and gives other waiting calls their turn. */
 const WAIT_MS_MAX = 5000;
@@ -60,7 +60,7 @@ export class ClusterHandle implements Handle<unknown> {
 
   /** Reads the run. Throws if it belongs to another job, so that a user-supplied id cannot be used to read or cancel unrelated work. */
   async #read(waitMs?: number): Promise<RunDetails> {
-    const run = await this.#transport.call<RunDetails>({ method: "GET", path: `/runs/${this.id}?wait=${waitMs ?? 0}ms` }, { waitMs });
+    const run = await this.#transport.call<RunDetails>("GET", `/runs/${this.id}?wait=${waitMs ?? 0}ms`, undefined, waitMs);
     if (run.name === this.#job.taskName) return run;
     throw new Refused({ status: 404, code: "not_found", title: "Not Found", detail: `run ${this.id} is not a call of ${this.#job.name}` });
   }
@@ -79,21 +79,19 @@ export class ClusterHandle implements Handle<unknown> {
   async cancel(): Promise<void> {
     // Leave an ended call alone: a cancel would dismiss its failure.
     if (hasEnded(await this.#read())) return;
-    await this.#transport.call({ method: "POST", path: `/runs/${this.id}/cancel` }).catch((error: unknown) => {
-      // Status 409 means that the call has ended meanwhile.
-      if (!(error instanceof Refused && error.problem.status === 409)) throw error;
-    });
+    // Status 409 means that the call has ended meanwhile.
+    await this.#transport.call("POST", `/runs/${this.id}/cancel`).catch(ignoring(409));
   }
 }
 
 /** @internal The node warns if the run has no such open wait, because the name may be mistyped. */
 export async function sendAnswer(transport: Transport, path: string, body: string): Promise<void> {
-  const { warnings = [] } = await transport.call<{ warnings?: string[] }>({ method: "POST", path, body });
+  const { warnings = [] } = await transport.call<{ warnings?: string[] }>("POST", path, body);
   for (const warning of warnings) console.error("sched: %s", warning);
 }
 
 function hasEnded({ state }: RunDetails): boolean {
-  return state === "FINISHED" || state === "FAILED" || state === "TERMINATED" || state === "LOST";
+  return ["FINISHED", "FAILED", "TERMINATED", "LOST"].includes(state);
 }
 
 /** Returns the value of a promise, or `undefined` if the promise is still pending after `ms`. */

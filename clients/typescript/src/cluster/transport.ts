@@ -17,6 +17,9 @@ import { Limiter } from "./limiter.js";
 
 /** Timeout for the first try at each node. Later tries get longer timeouts, in case the network is slow. */
 const TRY_MS = 2000;
+/** Timeout for the first try of a large request. It is long, because an early retry would only add to the load of a slow cluster. */
+const LARGE_TRY_MS = 8000;
+const LARGE_BYTES_MIN = 16 * 1024;
 /** Lifetime of an idempotency key. It is long enough even if the client's clock is wrong by some minutes. */
 const KEY_MS = 600_000;
 /** After this client has failed to reach the leader, it sends its calls through the other nodes for this long. */
@@ -44,16 +47,16 @@ export interface TransportOptions {
   deadlineMs: number;
 }
 
-interface CallOptions {
-  /** Time for which the node is asked to wait before it responds. */
-  waitMs?: number;
-  /** Timeout for the first try at each node. */
-  tryMs?: number;
-}
-
 /** Whether the same request may succeed at another node, or later. */
 export function isTemporary({ status }: Problem): boolean {
   return status === 408 || status === 429 || (status >= 500 && status !== 501);
+}
+
+/** Returns a handler of errors that ignores a refusal with this status. */
+export function ignoring(status: number) {
+  return (error: unknown): undefined => {
+    if (!(error instanceof Refused && error.problem.status === status)) throw error;
+  };
 }
 
 /** Returns the delay before the next retry, given the number of consecutive failures. */
@@ -63,7 +66,7 @@ function backOffMs(failures: number): number {
 
 export class Transport {
   readonly #options: TransportOptions;
-  readonly #addresses: string[];
+  readonly addresses: string[];
   readonly #connections = new Map<string, Connection>();
   readonly #avoidedUntil = new Map<string, number>();
   readonly #shortCalls = new Limiter(CALLS_MAX);
@@ -71,23 +74,15 @@ export class Transport {
   readonly #waitingCalls = new Limiter(CALLS_MAX);
   readonly #answeredAt = new Map<string, number>();
   readonly #budget = new RetryBudget();
-  #current: string;
+  /** The node that gets the next request. */
+  address: string;
   #calledAt = 0;
   #brokenUntil = 0;
 
   constructor(options: TransportOptions) {
     this.#options = options;
-    this.#addresses = findEndpoints(options.endpoints, options.token);
-    this.#current = this.#addresses[0]!;
-  }
-
-  /** The node that gets the next request. */
-  get address(): string {
-    return this.#current;
-  }
-
-  get nodeCount(): number {
-    return this.#addresses.length;
+    this.addresses = findEndpoints(options.endpoints, options.token);
+    this.address = this.addresses[0]!;
   }
 
   /** What messages call the cluster. */
@@ -104,34 +99,33 @@ export class Transport {
     return `${path}?${new URLSearchParams({ ...parameters, namespace: this.namespace })}`;
   }
 
-  /** Retries a request until it succeeds, is rejected permanently, or reaches the deadline. */
-  call<T>(request: Request, options: CallOptions = {}): Promise<T> {
+  /** Retries a request until it succeeds, is rejected permanently, or reaches the deadline. The node may wait `waitMs` to respond. */
+  async call<T>(method: string, path: string, body?: Request["body"], waitMs?: number): Promise<T> {
     if ((this.#calledAt = now()) < this.#brokenUntil) {
-      const nodes = this.#addresses.join(", ");
-      return Promise.reject(new Unreachable(`not sent: ${this.cluster} at ${nodes} has not answered since an earlier call failed`));
+      throw new Unreachable(`not sent: ${this.cluster} at ${this.addresses.join(", ")} has not answered since an earlier call failed`);
     }
+    const idempotencyKey = method === "GET" ? undefined : `once-${Date.now() + KEY_MS}-${randomUUID().replaceAll("-", "")}`;
+    const request = { method, path, body, idempotencyKey };
     const { deadlineMs } = this.#options;
-    const { waitMs } = options;
-    if (waitMs !== undefined) return this.#waitingCalls.run(() => this.#repeat(request, options, now() + waitMs + deadlineMs));
-    const until = now() + deadlineMs;
-    const idempotencyKey = request.method === "GET" ? undefined : `once-${Date.now() + KEY_MS}-${randomUUID().replaceAll("-", "")}`;
-    const limiter = (request.body?.length ?? 0) >= BULK_BYTES_MIN ? this.#bulkCalls : this.#shortCalls;
-    return limiter.run(() => this.#repeat({ ...request, idempotencyKey }, options, until));
+    if (waitMs !== undefined) return this.#waitingCalls.run(() => this.#repeat(request, now() + waitMs + deadlineMs, TRY_MS, waitMs));
+    const [until, size] = [now() + deadlineMs, body?.length ?? 0];
+    const limiter = size >= BULK_BYTES_MIN ? this.#bulkCalls : this.#shortCalls;
+    return limiter.run(() => this.#repeat(request, until, size >= LARGE_BYTES_MIN ? LARGE_TRY_MS : TRY_MS));
   }
 
-  async #repeat<T>(request: Request, { waitMs = 0, tryMs = TRY_MS }: CallOptions, until: number): Promise<T> {
+  async #repeat<T>(request: Request, until: number, tryMs: number, waitMs = 0): Promise<T> {
     const errors = new Map<string, Error>();
     for (let tries = 1; now() < until; tries++) {
-      const address = this.#current;
+      const address = this.address;
       try {
-        const answer = await this.send<T>(request, waitMs + tryMs * Math.ceil(tries / this.#addresses.length), until);
+        const answer = await this.send<T>(request, waitMs + tryMs * Math.ceil(tries / this.addresses.length), until);
         this.#budget.recordAnswer();
         return answer;
       } catch (error) {
         const problem = error instanceof Refused ? error.problem : undefined;
         if (error instanceof CredentialsError || (problem && !isTemporary(problem))) throw error;
         errors.set(address, error as Error);
-        if (this.#addresses.every((address) => errors.get(address) instanceof Untrusted)) throw error;
+        if (this.addresses.every((address) => errors.get(address) instanceof Untrusted)) throw error;
         if (await this.#waitForRetry(tries, problem?.retry_after_ms ?? 0, until)) continue;
         if (problem?.status === 429) throw error;
         break;
@@ -151,7 +145,7 @@ export class Transport {
       const pauseMs = Math.max(backOffMs(pauses), pauseMsMin);
       if (now() + 2 * pauseMs >= until) return false;
       await sleep(pauseMs);
-      if (tries % this.nodeCount !== 0 || this.#budget.tryWithdraw()) return true;
+      if (tries % this.addresses.length !== 0 || this.#budget.tryWithdraw()) return true;
     }
   }
 
@@ -172,7 +166,7 @@ export class Transport {
   /** Sends a request to one node. If that node fails, the next request goes to another. */
   async send<T>(request: Request, timeoutMs: number, until = Infinity): Promise<T> {
     timeoutMs = Math.min(timeoutMs, until - now());
-    const address = this.#current;
+    const address = this.address;
     const connection = this.#connections.get(address) ?? new Connection(address, findToken(this.#options.token), timeoutMs);
     this.#connections.set(address, connection);
     const sentAt = now();
@@ -199,7 +193,7 @@ export class Transport {
     }
     if (answer.status < 300) {
       const leader = String(answer.headers["sched-leader"]);
-      if (this.#addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0)) this.#current = leader;
+      if (this.addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0)) this.address = leader;
       return document as T;
     }
     if (answer.status >= 500) this.moveOnFrom(address);
@@ -220,6 +214,6 @@ export class Transport {
   }
 
   moveOnFrom(address: string): void {
-    if (this.#current === address) this.#current = this.#addresses[(this.#addresses.indexOf(address) + 1) % this.#addresses.length]!;
+    if (this.address === address) this.address = this.addresses[(this.addresses.indexOf(address) + 1) % this.addresses.length]!;
   }
 }

@@ -22,13 +22,13 @@ export class Publisher {
 
   /** Publishes at intervals, until `isWanted` returns false. Stops and returns the error if the cluster rejects the jobs from the start. */
   async run(transport: Transport, { app, version, jobs }: SessionOptions, isWanted: () => boolean): Promise<Problem | undefined> {
-    const request = { method: "PUT", path: transport.inNamespace(`/apps/${app}/tasks`, { version }), body: JSON.stringify(jobs) };
+    const path = transport.inNamespace(`/apps/${app}/tasks`, { version });
     let [warning, hasPublished] = ["", false];
     while (isWanted()) {
       const { signal } = (this.#pause = new AbortController());
       let isSettled = false;
       try {
-        const answer = await transport.call<AppAnswer>(request);
+        const answer = await transport.call<AppAnswer>("PUT", path, JSON.stringify(jobs));
         for (const text of answer.warnings) warn(text);
         isSettled = answer.waiting_for.length === 0;
         hasPublished = true;

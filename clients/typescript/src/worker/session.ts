@@ -214,7 +214,7 @@ class Session {
   }
 
   #handleFailure(address: string, error: Error): void {
-    const { nodeCount } = this.#transport;
+    const nodeCount = this.#transport.addresses.length;
     // Status 409 means that another worker has this name. Keep trying, because that worker may go away.
     if (error instanceof Refused && !isTemporary(error.problem) && error.problem.status !== 409) {
       // Give up only after a majority of nodes has rejected the worker, because a single node may lag behind and not know the token yet.

@@ -83,7 +83,7 @@ export class Worker {
     const session = { ...readOptions(app, options), transport: cluster.options, memory: this.#shared.memory } satisfies SessionOptions;
     this.name = session.name;
     this.#app = app;
-    this.#host = { requestSteps: (run, body) => cluster.request(`/runs/${run}/steps`, body) };
+    this.#host = { requestSteps: (run, body) => cluster.transport.call(body ? "POST" : "GET", `/runs/${run}/steps`, body) };
     this.#slots = session.slots;
     this.#mayExit = session.onStuck !== "abandon";
     this.#jobsLeft = options.maxJobs ?? Infinity;
