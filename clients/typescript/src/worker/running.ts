@@ -34,7 +34,6 @@ export class RunningAttempt implements Scope {
   readonly ending: Ending;
   /** Whether `ending` was sent to the session. After that, no event can change the outcome. */
   isReported = false;
-  readonly #send: (message: ToSession) => void;
   #children: Children | undefined;
   /** The original working directory, saved if the handler changes directory. */
   #folder: string | undefined;
@@ -48,12 +47,11 @@ export class RunningAttempt implements Scope {
     readonly ticket: number,
     readonly hasNeighbours: boolean,
     assignment: Assignment,
-    send: (message: ToSession) => void,
+    private readonly send: (message: ToSession) => void,
     host: StepHost,
   ) {
     this.context = new AttemptContext(assignment, (percent, text) => this.#reportProgress(percent, text), host);
     this.ending = { attempt: assignment.attempt, outcome: "finished", started_at_ms: Date.now() };
-    this.#send = send;
   }
 
   /** Runs the handler, and fills in `ending`. The caller must make this attempt the current scope, with `scopes.run`. */
@@ -123,7 +121,7 @@ export class RunningAttempt implements Scope {
 
   write(text: string): void {
     if (this.isReported) return;
-    this.#send({ kind: "output", attempt: this.ending.attempt, text: text.slice(-TAIL_BYTES_MAX), bytes: Buffer.byteLength(text) });
+    this.send({ kind: "output", attempt: this.ending.attempt, text: text.slice(-TAIL_BYTES_MAX), bytes: Buffer.byteLength(text) });
   }
 
   contain(error: unknown): void {
@@ -132,7 +130,7 @@ export class RunningAttempt implements Scope {
     if (this.#isStopped) return;
     this.#printFailure(error);
     const reason = `uncaught ${describeError(error).reason}`;
-    this.#send({ kind: "failed", attempt: this.ending.attempt, reason });
+    this.send({ kind: "failed", attempt: this.ending.attempt, reason });
     this.stop(reason);
   }
 
@@ -144,7 +142,7 @@ export class RunningAttempt implements Scope {
     const [progress, last] = [Math.min(Math.max(Math.round(percent) || 0, 0), 100), this.#lastProgress];
     if (last?.progress === progress && last.text === text && now() < last.at + SAME_PROGRESS_MS) return;
     this.#lastProgress = { progress, text, at: now() };
-    this.#send({ kind: "progress", attempt: this.ending.attempt, progress, message: text === undefined ? text : shorten(String(text)) });
+    this.send({ kind: "progress", attempt: this.ending.attempt, progress, message: text === undefined ? text : shorten(String(text)) });
   }
 }
 

@@ -1,7 +1,7 @@
 // Attributes process-wide events, such as output and uncaught errors, to the handler that caused them. All handlers share one process, so
 // this module uses the async context, which follows a handler into its promises, timers and sockets.
 
-import { AsyncLocalStorage, createHook } from "node:async_hooks";
+import { AsyncLocalStorage } from "node:async_hooks";
 import type { ChildProcess } from "node:child_process";
 import { subscribe } from "node:diagnostics_channel";
 import { syncBuiltinESMExports } from "node:module";
@@ -54,12 +54,4 @@ export function watchProcess(): void {
     if (hasListeners && event === "unhandledRejection") scopes.getStore()?.contain(args[0]);
     return hasListeners;
   };
-}
-
-/**
- * Returns an async hook that calls `onTurn` before each callback runs, with that callback's scope. While enabled, the hook slows down all
- * promises.
- */
-export function createTurnHook(onTurn: (scope: Scope | undefined) => void): ReturnType<typeof createHook> {
-  return createHook({ before: () => onTurn(scopes.getStore()) });
 }

@@ -1,5 +1,6 @@
 // The part of a worker that runs handlers. A worker uses two threads (see `threads.ts`), and this part runs in the application's thread.
 
+import { createHook } from "node:async_hooks";
 import { createHash, randomBytes } from "node:crypto";
 import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
@@ -15,7 +16,7 @@ import { checkInteger, checkOptions } from "../options.js";
 import type { StepHost } from "../steps.js";
 import { describeSchema } from "../values.js";
 import { formatError, RunningAttempt } from "./running.js";
-import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
+import { fatalError, scopes, watchProcess } from "./scope.js";
 import { stopOnSignals } from "./signals.js";
 import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
 
@@ -65,12 +66,11 @@ export class Worker {
   readonly done: Promise<void>;
   readonly #app: JobOwner;
   readonly #host: StepHost;
-  readonly #slots: number;
-  readonly #bytesMax: number;
-  readonly #mayExit: boolean;
+  readonly #options: SessionOptions & WorkerOptions;
   readonly #shared = new SharedState();
   readonly #running = new Map<string, RunningAttempt>();
-  readonly #turnHook = createTurnHook((scope) => (this.#shared.activeTicket = scope?.ticket ?? 0));
+  /** Notes before each callback which attempt it belongs to. */
+  readonly #turnHook = createHook({ before: () => (this.#shared.activeTicket = scopes.getStore()?.ticket ?? 0) });
   /** The time at which each job last got a slot. */
   readonly #lastTurns = new Map<string | null | undefined, number>();
   #thread: Thread | undefined;
@@ -80,15 +80,12 @@ export class Worker {
 
   /** @internal */
   constructor(app: JobOwner, cluster: ClusterBackend, options: WorkerOptions) {
-    const session = { ...readOptions(app, options), transport: cluster.options, memory: this.#shared.memory } satisfies SessionOptions;
-    this.name = session.name;
+    this.#options = { ...options, ...readOptions(app, options), transport: cluster.options, memory: this.#shared.memory };
+    this.name = this.#options.name;
     this.#app = app;
     this.#host = { requestSteps: (run, body) => cluster.transport.call(body ? "POST" : "GET", `/runs/${run}/steps`, body) };
-    this.#slots = session.slots;
-    this.#mayExit = session.onStuck !== "abandon";
     this.#jobsLeft = options.maxJobs ?? Infinity;
-    this.#bytesMax = 2 ** 20 * (options.maxMemory ?? Infinity);
-    this.done = around(app.hooks.process, [], () => this.#run(session, options.handleSignals ?? true)).then(() => {
+    this.done = around(app.hooks.process, [], () => this.#run()).then(() => {
       if (this.#jobsLeft === 0 && !this.#host.isStopping) process.exit(REPLACE_EXIT_CODE);
     });
   }
@@ -100,13 +97,13 @@ export class Worker {
     return this.done;
   }
 
-  async #run(session: SessionOptions, handleSignals: boolean): Promise<void> {
+  async #run(): Promise<void> {
     if (this.#host.isStopping) return;
     this.#shared.responsiveAt = now();
     watchProcess();
     // Pass an empty `execArgv`, because the session thread does not need the application's module loaders.
-    const thread = (this.#thread = new Thread(join(__dirname, "session.js"), { workerData: session, execArgv: [] }));
-    const releaseSignals = handleSignals ? stopOnSignals(() => void this.stop()) : undefined;
+    const thread = (this.#thread = new Thread(join(__dirname, "session.js"), { workerData: this.#options, execArgv: [] }));
+    const releaseSignals = (this.#options.handleSignals ?? true) ? stopOnSignals(() => void this.stop()) : undefined;
     const reportExit = (code: number) => this.#reportExit(code);
     process.on("exit", reportExit);
     const pulse = setInterval(() => (this.#shared.responsiveAt = now()), PULSE_MS);
@@ -170,7 +167,7 @@ export class Worker {
   /** Sends results to the session, and then fills the free slots. Results go first, because the next handler may block the thread. */
   #advance(): void {
     this.#reportReturned();
-    while (this.#running.size < this.#slots && this.#jobsLeft > 0 && this.#shared.hasContact) {
+    while (this.#running.size < this.#options.slots && this.#jobsLeft > 0 && this.#shared.hasContact) {
       const offer = this.#takeNextOffer();
       if (!offer) return;
       if (this.#shared.take(offer.ticket)) void this.#runAttempt(offer);
@@ -192,7 +189,7 @@ export class Worker {
   }
 
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
-    const running = new RunningAttempt(ticket, this.#slots > 1, assignment, this.#send, this.#host);
+    const running = new RunningAttempt(ticket, this.#options.slots > 1, assignment, this.#send, this.#host);
     this.#running.set(assignment.attempt, running);
     if (--this.#jobsLeft === 0) this.#retire("maxJobs");
     // Enable the hook that tracks which handler blocks the event loop. The hook slows down promises, so enable it only if the attempt has a
@@ -203,12 +200,13 @@ export class Worker {
     await scopes.run(running, () => running.run(job, (context) => this.#execute(job, context)));
     // Exit if the process has run out of file descriptors, because every further job would fail too. Any earlier job may have leaked the
     // descriptors.
-    if (running.ending.outcome === "failed" && this.#mayExit && isOutOfFiles()) {
+    if (running.ending.outcome === "failed" && this.#options.onStuck !== "abandon" && isOutOfFiles()) {
       console.error("sched: worker %s exits, because it cannot open more files; a service manager must start it again", this.name);
       process.exit(REPLACE_EXIT_CODE);
     }
     this.#running.delete(assignment.attempt);
-    if (this.#bytesMax < Infinity && this.#jobsLeft > 0 && process.memoryUsage.rss() > this.#bytesMax) this.#retire("maxMemory");
+    const { maxMemory } = this.#options;
+    if (maxMemory && this.#jobsLeft > 0 && process.memoryUsage.rss() > 2 ** 20 * maxMemory) this.#retire("maxMemory");
     // Report in the next turn of the event loop, so that an unhandled rejection from this handler can still fail the attempt.
     if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
   }
