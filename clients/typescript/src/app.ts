@@ -30,7 +30,6 @@ type Options<Schemas> = Omit<JobOptions, "args" | "result"> & Schemas;
 
 /** An application, which groups a set of jobs. It connects to the cluster at the first call, and does not keep the process alive. */
 export class App {
-  readonly name: string;
   /** @internal */
   readonly jobs = new Map<string, AnyJob>();
   /** @internal */
@@ -38,12 +37,14 @@ export class App {
   /** @internal */
   readonly hooks = new Hooks();
 
-  constructor(name: string, options: AppOptions = {}) {
+  constructor(
+    readonly name: string,
+    options: AppOptions = {},
+  ) {
     if (!/^[\w-]+$/.test(name ?? "")) throw new RangeError(`application "${name}": expected a name of letters, digits, _ and -`);
     checkOptions(name, options, ["endpoints", "token", "namespace", "deadline"]);
     const { deadline = "10s" } = options;
     const deadlineMs = checkInteger("deadline in milliseconds", toMilliseconds("deadline", deadline), 1, DEADLINE_MS_MAX);
-    this.name = name;
     this.backend = new ClusterBackend({ ...options, deadlineMs });
   }
 

@@ -5,7 +5,7 @@ import { GiveUp, InvalidValue, ResultNotStored, Retry } from "./errors.js";
 import type { Handle } from "./handle.js";
 import { around, type Headers, type Hooks, TRACE_HEADERS } from "./hooks.js";
 import { checkOptions } from "./options.js";
-import { decode, encode, encodeValue, type Schema, UnfitArguments } from "./values.js";
+import { decode, encode, encodeValue, type Schema, shorten, UnfitArguments } from "./values.js";
 
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
@@ -119,29 +119,28 @@ export interface JobOwner {
 
 /** A function that workers run. Use `app.job` to create a job. */
 export class Job<Args, Result> {
-  readonly name: string;
   /** Name of the job's task in the cluster, such as `shop.send`. */
   readonly taskName: string;
   readonly queue: string;
-  /** @internal */
-  readonly options: JobOptions;
-  /** @internal */
-  readonly handler: Handler<never, unknown> | undefined;
   readonly #app: JobOwner;
 
   /** @internal */
-  constructor(app: JobOwner, name: string, options: JobOptions, handler?: Handler<never, unknown>) {
+  constructor(
+    app: JobOwner,
+    readonly name: string,
+    /** @internal */
+    readonly options: JobOptions,
+    /** @internal */
+    readonly handler?: Handler<never, unknown>,
+  ) {
     if (!/^[\w.-]+$/.test(name)) throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
     checkOptions(name, options, ["args", "result", "queue", "cron", "every", "tz", "retryOn", ...POLICY_OPTIONS]);
     if (options.retryOn && !options.retryOn.every?.((type) => type?.prototype)) throw new TypeError(`${name}: retryOn: expected [CLASS]`);
     for (const part of ["args", "result"] as const) {
       if (options[part] && !options[part]["~standard"]) throw new TypeError(`${name}: ${part}: expected a schema, such as z.object({…})`);
     }
-    this.name = name;
     this.taskName = `${app.name}.${name}`;
     this.queue = options.queue ?? app.name;
-    this.options = options;
-    this.handler = handler;
     this.#app = app;
   }
 
@@ -230,7 +229,7 @@ export class Job<Args, Result> {
       return await encode(`${name}: result`, result, options.result);
     } catch (error) {
       // Return a placeholder instead of failing the job. The job's work is done, and a failure would cause that work to be repeated.
-      const reason = (error instanceof Error ? error.message : String(error)).slice(0, 1000).toWellFormed();
+      const reason = shorten(error instanceof Error ? error.message : String(error));
       console.error(`sched: ${NOT_STORED}:`, reason);
       return JSON.stringify({ [UNSTORED]: reason });
     }

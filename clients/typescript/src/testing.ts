@@ -19,7 +19,7 @@ const START_MS = 30_000;
 /** Ends a test whose jobs enqueue each other without end. */
 const CALLS_MAX = 100_000;
 
-export type RunOptions = Partial<Pick<Context, "run" | "headers" | "tryNumber" | "attemptNumber" | "scheduledAt" | "signal" | "progress">>;
+export type RunOptions = Partial<Omit<Context, "job" | "assignment" | "steps">>;
 
 /** Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a cluster. Throws what the handler throws. */
 export async function runJob<Args, Result>(job: Job<Args, Result>, args: NoInfer<Args>, options: RunOptions = {}): Promise<Result> {
@@ -124,22 +124,13 @@ class FakeCall implements Handle<unknown> {
   }
 }
 
-export interface FakeQueue {
-  /** Returns the calls of a job that wait, with their arguments after JSON, and their options. */
-  enqueued(job: AnyJob): ({ args: unknown } & EnqueueOptions)[];
-  /** Runs the waiting calls in order, with all their tries, and also those that they enqueue. Throws the first `JobFailed` or `Snooze`. */
-  runAll(): Promise<void>;
-  /** The task documents of the schedules, by `APP/JOB/NAME`. */
-  schedules: ReadonlyMap<string, TaskDocument>;
-  /** Connects the application as before. */
-  restore(): void;
-}
+export type FakeQueue = ReturnType<typeof fakeQueue>;
 
 /**
  * Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys and rates have no effect. Sleeps are
  * skipped, and a wait times out at once unless it has got its answer before.
  */
-export function fakeQueue(app: App): FakeQueue {
+export function fakeQueue(app: App) {
   const calls: FakeCall[] = [];
   const schedules = new Map<string, TaskDocument>();
   const restore = replaceBackend(app, {
@@ -173,14 +164,18 @@ export function fakeQueue(app: App): FakeQueue {
     },
   });
   return {
-    enqueued(job) {
+    /** Returns the calls of a job that wait, with their arguments after JSON, and their options. */
+    enqueued(job: AnyJob) {
       const waiting = calls.filter((call) => call.job === job && call.isWaiting);
       return waiting.map(({ args, options }) => ({ args: args && JSON.parse(args), ...options }));
     },
+    /** Runs the waiting calls in order, with all their tries, and also those that they enqueue. Throws the first `JobFailed` or `Snooze`. */
     async runAll() {
       for (const call of calls) if (call.isWaiting && call.job.handler) await call.runOnce();
     },
+    /** The task documents of the schedules, by `APP/JOB/NAME`. */
     schedules,
+    /** Connects the application as before. */
     restore,
   };
 }

@@ -245,7 +245,7 @@ function isOutOfFiles(): boolean {
   }
 }
 
-function readOptions(app: JobOwner, options: WorkerOptions): Omit<SessionOptions, "transport" | "memory"> {
+function readOptions(app: JobOwner, options: WorkerOptions) {
   checkOptions("work", options, ["slots", "prefetch", "queues", "name", "labels", "grace", "handleSignals", "onStuck", ...LIMITS]);
   for (const name of LIMITS) checkInteger(name, options[name] ?? 1, 1, Number.MAX_SAFE_INTEGER);
   const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "replace" } = options;
