@@ -89,15 +89,12 @@ export class Refused extends SchedError {
   }
 }
 
-/**
- * `enqueueMany` has failed after the cluster accepted some calls. `handles` contains a handle for each accepted call, at the same index as
- * the call's argument.
- */
+/** `enqueueMany` has failed after the cluster accepted the first calls. `handles` has their handles. */
 export class PartlyEnqueued extends SchedError {
   constructor(
-    readonly handles: (Handle<unknown> | undefined)[],
+    readonly handles: Handle<unknown>[],
     cause: Error,
   ) {
-    super(`only ${handles.filter(Boolean).length} of ${handles.length} calls are known to be enqueued: ${cause.message}`, { cause });
+    super(`only the first ${handles.length} calls are known to be enqueued: ${cause.message}`, { cause });
   }
 }

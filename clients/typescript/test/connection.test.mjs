@@ -75,7 +75,7 @@ test("a batch is repeated with its key, and a final refusal names the accepted c
   const server = await startServer(t, { answer: () => answers.shift() });
   const job = connect([server]).declare("send");
   const error = await job.enqueueMany(Array(3).fill("x".repeat(500_000))).catch((error) => error);
-  assert.deepEqual([error.name, ...error.handles.map((handle) => handle?.id)], ["PartlyEnqueued", "1:1", "1:2", undefined]);
+  assert.deepEqual([error.name, ...error.handles.map((handle) => handle.id)], ["PartlyEnqueued", "1:1", "1:2"]);
   assert.ok(server.calls.every((call) => call["content-length"] < 2 ** 20));
   assert.match(server.calls[0]["idempotency-key"], /^once-\d+-[\da-f]{32}$/);
   assert.equal(server.calls[0]["idempotency-key"], server.calls[1]["idempotency-key"]);

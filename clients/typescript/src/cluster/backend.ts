@@ -39,8 +39,7 @@ export class ClusterBackend implements Backend {
         handles.push(...(await this.#post(body)).map((id) => this.handle(job, id)));
       }
     } catch (error) {
-      const known = calls.map((_, index) => handles[index]);
-      throw handles.length > 0 ? new PartlyEnqueued(known, error as Error) : error;
+      throw handles.length > 0 ? new PartlyEnqueued(handles, error as Error) : error;
     }
     return handles;
   }
