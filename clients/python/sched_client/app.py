@@ -13,9 +13,9 @@ from .context import Context
 from .hooks import FAILURE_JOB, Failure, Hooks, around, fit_headers, logging_errors, to_hook
 from .job import Call, Handle, Job, JobOptions, P, R, offload
 
-EnqueueHook = TypeVar("EnqueueHook", bound=Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]])
-AttemptHook = TypeVar("AttemptHook", bound=Callable[[Context], Iterator[None]])
-ProcessHook = TypeVar("ProcessHook", bound=Callable[[], Iterator[None]])
+EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
+AttemptHook = Callable[[Context], Iterator[None]]
+ProcessHook = Callable[[], Iterator[None]]
 FailureHook = TypeVar("FailureHook", bound=Callable[[Failure], object])
 
 

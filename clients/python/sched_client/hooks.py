@@ -3,7 +3,7 @@
 import inspect
 import logging
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
@@ -31,14 +31,14 @@ class Failure:
     """For example ``KeyError in charge (shop.py:42): 'card'``, or ``exceeded its time limit of 2 s``."""
 
 
-@dataclass
 class Hooks:
     """The hooks of an application. Of those that surround something, the first one is the outermost."""
 
-    enqueue: list[Hook] = field(default_factory=list)
-    attempt: list[Hook] = field(default_factory=list)
-    process: list[Hook] = field(default_factory=list)
-    failure: list[Callable[[Failure], object]] = field(default_factory=list)
+    def __init__(self) -> None:
+        self.enqueue: list[Hook] = []
+        self.attempt: list[Hook] = []
+        self.process: list[Hook] = []
+        self.failure: list[Callable[[Failure], object]] = []
 
 
 def to_hook(function: Callable[..., Iterator[object]]) -> Hook:
