@@ -176,19 +176,24 @@ impl TimerState {
     }
 }
 
-/// Checks that this user may change the crontab or timer that a job comes from.
+/// Checks that this user may change the crontab or timer that a job comes from, and that its disk has space for that.
 pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
-    let path = match origin {
-        Origin::CronLine { path, .. } => read_crontab(path).map(|_| PathBuf::from(path))?,
-        Origin::Timer { unit, .. } => resolve("etc/systemd/system").join(format!("{unit}.new")),
+    let (path, content) = match origin {
+        Origin::CronLine { path, .. } => (PathBuf::from(path), read_crontab(path)?),
+        Origin::Timer { unit, .. } => {
+            (resolve("etc/systemd/system").join(format!("{unit}.new")), DROP_IN_TEXT.as_bytes().to_vec())
+        }
     };
     let check = || -> io::Result<()> {
         if path.exists() {
             File::options().append(true).open(&path)?;
         }
-        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), &[], 0o600).map(drop)
+        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), &content, 0o600).map(drop)
     };
-    check().map_err(|error| CliError::Failed(format!("{}: {error}; run this as root", path.display())))
+    check().map_err(|error| {
+        let advice = if error.kind() == io::ErrorKind::PermissionDenied { "; run this as root" } else { "" };
+        CliError::Failed(format!("{}: {error}{advice}", path.display()))
+    })
 }
 
 /// Waits for the part of the minute in which a crontab can be changed safely. Returns at once if `origin` is a systemd timer.

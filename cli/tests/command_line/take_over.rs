@@ -302,6 +302,53 @@ async fn line_that_comes_back_is_reported_and_taken_over_into_the_same_task() {
     assert_contains_all(&run_ok(&machine.cluster, "export").await, &["7m", "report --all"]);
 }
 
+/// A small file system, which is mounted until it is dropped.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn mount(folder: PathBuf) -> Option<Self> {
+        std::fs::create_dir_all(&folder).expect("writable");
+        let mut mount = std::process::Command::new("mount");
+        let status = mount.args(["-t", "tmpfs", "-o", "size=1M,mode=755", "small"]).arg(&folder).status().ok()?;
+        status.success().then(|| Self(folder))
+    }
+
+    async fn while_full(&self, command: impl Future<Output = CliOutput>) -> CliOutput {
+        std::fs::write(self.0.join("filler"), vec![0_u8; 2 << 20]).expect_err("the disk is smaller");
+        let output = command.await;
+        std::fs::remove_file(self.0.join("filler")).expect("a file");
+        output
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = std::process::Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+#[tokio::test]
+async fn take_over_and_undo_change_nothing_on_a_full_disk() {
+    let machine = Machine::start().await;
+    let [Some(etc), Some(var)] = ["etc", "var"].map(|folder| SmallDisk::mount(machine.path(folder))) else {
+        eprintln!("NOT RUN: only root can mount a disk");
+        return;
+    };
+    machine.write(CRONTAB_PATH, CRONTAB);
+    let state = async || (machine.read(CRONTAB_PATH), std::fs::read(machine.path(RECORD)).ok(), machine.states().await);
+    for line in [format!("{CRON} --take-over -o json"), "import undo".to_owned()] {
+        let before = state().await;
+        for (disk, file) in [(&etc, CRONTAB_PATH), (&var, RECORD)] {
+            let ran = disk.while_full(machine.run(&line)).await;
+            assert!(!ran.stderr.contains("this as root"), "{ran:?}");
+            ran.expect_failure(1, &[file, "No space left"]);
+            assert_eq!(state().await, before, "{line}, without space for {file}");
+        }
+        machine.run(&line).await.expect_success();
+    }
+    assert_eq!(machine.read(CRONTAB_PATH), CRONTAB);
+}
+
 #[tokio::test]
 async fn refused_undo_changes_nothing() {
     let machine = Machine::start().await;
