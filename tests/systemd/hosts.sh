@@ -107,6 +107,14 @@ test_bad_setup() {
     refuses 'echo abc | schednode setup --read-key --members 192.0.2.8,lab,192.0.2.9' 'has no cluster key'
     refuses 'schednode setup --allow-users "a b"' 'name of an account'
     refuses 'setpriv --reuid nobody schednode setup' 'only root'
+    cp -a /etc/sched /run/settings
+    mount -t tmpfs -o size=1M full /etc/sched
+    cp -a /run/settings/. /etc/sched
+    ! head -c 2M /dev/zero >/etc/sched/.filler 2>/dev/null || die "the disk is not full"
+    refuses 'schednode setup' '/etc/sched/.*No space left'
+    rm /etc/sched/.filler
+    same "the files on a full disk" "$(ls -A /run/settings)" "$(ls -A /etc/sched)"
+    umount /etc/sched
     start_cluster
     token=$(schedcli --output json token create gone --role worker)
     schedcli token revoke "$(echo "$token" | sed -n 's/.*"id": "\?\([0-9]*\).*/\1/p')"

@@ -4,7 +4,7 @@ use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Result, ensure};
 use axum::http::{StatusCode, Uri};
 use sched_tests::hook::{Hook, Notification};
-use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
+use sched_tests::{Cluster, Plan, Worker, eventually, scenario, tasks};
 use serde_json::json;
 use std::time::Duration;
 
@@ -95,6 +95,24 @@ fn recovery_does_not_overtake_a_failure_that_is_repeated() {
         hook.wait_for_problem("closed", MESSAGE_TIMEOUT).await?;
         ensure!(accepted_stages(&hook) == ["opened failing:1", "closed failing:1"], "{:?}", hook.received());
         Ok(())
+    });
+}
+
+#[test]
+fn alert_about_a_low_disk_arrives_while_new_work_is_refused() {
+    scenario(Plan::nodes(1).with_arg("--disk-reserve=9000000M"), 2 * SCENARIO_TIMEOUT, async |cluster| {
+        let hook = Hook::start_as_default(cluster).await?;
+        hook.wait_for_problem("opened cluster:disk:", 2 * MESSAGE_TIMEOUT).await?;
+        let reply = cluster.nodes[0].api().submit(tasks::submit_request(tasks::task_due_tomorrow(0))).await;
+        ensure!(reply.as_ref().is_err_and(|status| status.message().contains("free up space")), "{reply:?}");
+        ensure!(cluster.count(&["list"]).await? == 0, "the refused task is stored");
+
+        cluster.sigterm(0).await?;
+        let mut arguments = cluster.nodes[0].arguments().to_vec();
+        arguments.retain(|argument| !argument.starts_with("--disk-reserve"));
+        cluster.nodes[0].set_arguments(arguments);
+        cluster.start_and_wait(0).await?;
+        cluster.run_sample_task().await
     });
 }
 

@@ -1,6 +1,6 @@
 //! People and links choose neither a name nor a text. `tests/browser/sign-on-attacks.mjs` has the wrong answers of providers.
 
-use crate::{SCENARIO_TIMEOUT, words};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, words};
 use anyhow::{Context, Result, ensure};
 use sched_tests::http::{self, Response};
 use sched_tests::{Cluster, Plan, binaries, scenario};
@@ -102,6 +102,18 @@ fn link_cannot_lead_out_of_the_dashboard() {
             let next = sign_on(cluster, &format!("to={to}")).await?;
             ensure!(next == expected, "{to}: {next}");
         }
+        Ok(())
+    });
+}
+
+/// An operator must get in to delete tasks and runs.
+#[test]
+fn person_signs_on_while_a_low_disk_stops_new_work() {
+    scenario(Plan::nodes(1).with_arg("--disk-reserve=9000000M"), SCENARIO_TIMEOUT, async |cluster| {
+        let _provider = start_provider(cluster).await?;
+        cluster.nodes[0].wait_for_log("rejecting new work", EVENT_TIMEOUT).await?;
+        let next = sign_on(cluster, "to=ui/tasks").await?;
+        ensure!(next == "../ui/tasks" && cluster.count(&["token", "list"]).await? == 1, "{next}");
         Ok(())
     });
 }
