@@ -9,7 +9,8 @@ case $target in
     document) where=(-p sched-document) ;;
     calendar | expression | jobs) where=(-p sched-import --test fuzz) ;;
     log) where=(-p sched-import --test compare) ;;
-    backup) where=(-p schednode --lib) ;;
+    poll) where=(-p sched-web --lib) ;;
+    backup | sign_on) where=(-p schednode --lib) ;;
     manifest) where=(-p sched-storage --lib) ;;
     journal) where=(-p sched-worker --lib) ;;
     token | key) where=(-p sched-trust --lib) ;;

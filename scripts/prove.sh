@@ -66,8 +66,8 @@ prove mixed scripts/mixed.sh
 TARGET_DIR=target/$PROFILE prove api tests/api.sh --max-time "$(share 5)"
 # The number of revoked tokens depends on the time: each costs a leader, in about 8 s. The other attacks have a fixed length.
 REVOCATIONS=$(($(share 5) / 8 + 1)) prove security built test --test security -- --nocapture --test-threads 2
-# Seven parsers, two at a time. The seed is fixed, as in the simulation, so a new failure is caused by a change of the code.
-SEED=${SEED:-1} FUZZ_SECONDS=$(($(share 8) * 2 / 7 + 1)) prove fuzz built test --test replay -- --nocapture --test-threads 2
+# Eight parsers, two at a time. The seed is fixed, as in the simulation, so a new failure is caused by a change of the code.
+SEED=${SEED:-1} FUZZ_SECONDS=$(($(share 8) * 2 / 8 + 1)) prove fuzz built test --test replay -- --nocapture --test-threads 2
 PROPERTY_SECONDS=$(share 8) prove properties alone --test properties
 SIM_SECONDS=$(share 14) prove simulation alone --test simulation
 prove faults faults

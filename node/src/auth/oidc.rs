@@ -248,3 +248,49 @@ async fn fetch<T: DeserializeOwned>(
     }
     serde_json::from_slice(&body).map_err(|error| format!("{url} does not answer as OpenID Connect requires: {error}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::id_token::KeySet;
+    use super::*;
+    use ring::rand::SystemRandom;
+    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
+
+    /// Returns the key pair of the corpus. Its private key is the number 1.
+    fn key_pair(key_set: &str) -> EcdsaKeyPair {
+        let set: Value = serde_json::from_str(key_set).unwrap();
+        let part = |name: &str| BASE64URL_NOPAD.decode(set["keys"][0][name].as_str().unwrap().as_bytes()).unwrap();
+        let (private, public) = ([vec![0_u8; 31], vec![1]].concat(), [vec![4], part("x"), part("y")].concat());
+        let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        EcdsaKeyPair::from_private_key_and_public_key(algorithm, &private, &public, &SystemRandom::new()).unwrap()
+    }
+
+    /// An input is a discovery document, a key set, claims that the provider signs, or else an ID token.
+    #[test]
+    fn fuzz_sign_on() {
+        let read = |name: &str| std::fs::read_to_string(sched_fuzz::corpus("sign_on").join(name)).unwrap();
+        let (token, pair) = (read("token"), key_pair(&read("keys")));
+        let keys: KeySet = serde_json::from_str(&read("keys")).unwrap();
+        let provider =
+            Provider { issuer: "https://id.example.org".into(), client_id: "sched".into(), ..Provider::default() };
+        let challenge = Challenge::new("https://sched.example.org".to_owned());
+        let verify = |token: &str, keys: &KeySet| id_token::verify(token, keys, &provider, "n", Timestamp::EPOCH);
+        let genuine = verify(&token, &keys).unwrap();
+        let words = ["http://", "[::1]", "RSA", "null", "e300", "-", ".", "\"nbf\":99,", "\"azp\":[],"];
+        sched_fuzz::run("sign_on", &[], &words, |input| {
+            let outcome = if let Ok(discovery) = serde_json::from_slice::<Discovery>(input) {
+                discovery.authorization_url(&provider, &challenge).map(drop)
+            } else if let Ok(keys) = serde_json::from_slice::<KeySet>(input) {
+                verify(&token, &keys).map(drop)
+            } else if serde_json::from_slice::<Value>(input).is_ok_and(|claims| claims.get("iss").is_some()) {
+                let text = format!("{}.{}", token.split_once('.').unwrap().0, BASE64URL_NOPAD.encode(input));
+                let signature = pair.sign(&SystemRandom::new(), text.as_bytes()).unwrap();
+                let signed = format!("{text}.{}", BASE64URL_NOPAD.encode(signature.as_ref()));
+                verify(&signed, &keys).map(|claims| Identity::default().add_claims(&claims, &provider))
+            } else {
+                verify(&String::from_utf8_lossy(input), &keys).map(|claims| assert_eq!(claims, genuine))
+            };
+            outcome.err().unwrap_or_default()
+        });
+    }
+}

@@ -461,6 +461,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn fuzz_poll() {
+        let words = ["\"result\":", "\"delay\":\"1s\",", "null", "snoozed", "refused", "\\ud83d", "\\\"", "{}", "[]"];
+        sched_fuzz::run("poll", &[], &words, |input| {
+            let poll = match Poll::parse(input) {
+                Ok(poll) => poll,
+                Err(error) => return error.problem,
+            };
+            // The results are cut out of the text, and must be those that a parser finds.
+            if let Ok(tree) = serde_json::from_slice::<Value>(input) {
+                for (index, Object(ended)) in poll.ended.iter().flatten().enumerate() {
+                    let result: Value = serde_json::from_slice(&ended.raw_result).unwrap_or_default();
+                    assert_eq!(result, tree["ended"][index]["result"]);
+                }
+            }
+            poll.into_message(Timestamp::EPOCH).map_or_else(|error| error.to_string(), |_| "accepted".to_owned())
+        });
+    }
+
+    #[test]
     fn payload_counts_as_json_only_if_every_worker_can_read_it() {
         let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
         for (payload, is_json) in [

@@ -15,11 +15,12 @@ use sched_core::schedule::{
 };
 use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{GroupCapacity, SchedulerMetadata, StagedView};
-use sched_core::task::{Policy, Task, TaskStatus, validate};
+use sched_core::task::{ParamSpec, Policy, Task, TaskSpec, TaskStatus, validate};
 use sched_core::workers::session::Session;
-use sched_core::{Entry, RunId, Timestamp};
+use sched_core::{Entry, Rejection, RunId, Timestamp};
+use sched_proto::action::{Action, CommandAction, HttpAction};
 use sched_proto::convert::from_wire;
-use sched_proto::{v1, worker};
+use sched_proto::{params, v1, worker};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -321,6 +322,43 @@ fn fuzz_wire() {
         };
         outcome.unwrap_or_else(|error| error.to_string())
     });
+}
+
+#[test]
+fn fuzz_params() {
+    let words = ["{param:A}", "{param: B}", "\"", "\\", "&", "=", "?", "#", "|", "(", ")", "*", "-"];
+    sched_fuzz::run("params", &[], &words, |input| {
+        exercise_param(&String::from_utf8_lossy(input)).map_or_else(|error| error.to_string(), |()| "filled".to_owned())
+    });
+}
+
+/// Fills in the parameter `A`. The lines are its choices or `~PATTERN`, a URL or command, a body or input, and its value.
+fn exercise_param(text: &str) -> Result<(), Rejection> {
+    let mut lines = text.splitn(4, '\n');
+    let [rule, target, content, value]: [String; 4] =
+        std::array::from_fn(|_| lines.next().unwrap_or_default().to_owned());
+    let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+    let spec = match rule.strip_prefix('~') {
+        Some(pattern) => ParamSpec { pattern: Some(pattern.to_owned()), ..ParamSpec::default() },
+        None => ParamSpec { choices: words(&rule), ..ParamSpec::default() },
+    };
+    let action = if target.starts_with("http") {
+        Action::Http(HttpAction { url: target, body: content.into(), ..HttpAction::default() })
+    } else {
+        Action::Command(CommandAction { argv: words(&target), stdin: content.into(), ..CommandAction::default() })
+    };
+    let mut task = TaskSpec::new(Schedule::Manual, action.check_and_encode()?);
+    task.params.insert("A".to_owned(), spec);
+    params::check_declarations(&task)?;
+    // A value changes neither the target nor the number of arguments.
+    let shape = |action: &Action| match action {
+        Action::Http(http) => (http.url.split('?').next().map(str::to_owned), http.url.matches(['&', '#']).count()),
+        Action::Command(command) => (command.argv.first().cloned(), command.argv.len()),
+        _ => (None, 0),
+    };
+    let filled = params::action_for_run(&task, &[("A".to_owned(), value)])?;
+    assert_eq!(shape(&filled), shape(&Action::decode(&task.action.bytes)?));
+    filled.check_and_encode().map(drop)
 }
 
 fn exercise_submit_request(wire: v1::SubmitRequest) -> String {
