@@ -57,6 +57,15 @@ async fn wait_for_explanation(cluster: &Cluster, what: &str, expected: &str) -> 
     .await
 }
 
+/// Pauses a task until two seconds from now. Tries again if that time has passed when the call arrives.
+async fn pause_briefly(cluster: &Cluster, task: &str) -> Result<()> {
+    eventually("the pause is accepted", EVENT_TIMEOUT, async || {
+        let until = sched_tests::tasks::rfc3339(sched_tests::tasks::now_ms() + 2000);
+        cluster.cli_ok(&["pause", task, "--until", &until]).await.map(drop)
+    })
+    .await
+}
+
 /// Runs a command of `schednode` on a data folder. Returns whether it succeeded, and what it said.
 async fn run_on_data_folder(arguments: &[&str], data: &Path) -> Result<(bool, String)> {
     let mut command = Command::new(binaries::path("schednode")?);

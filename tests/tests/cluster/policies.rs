@@ -11,6 +11,8 @@ fn group_limits_concurrent_runs() {
         let recorder = Recorder::new(cluster.file("group"))?;
         let gate = cluster.file("gate").display().to_string();
         let wait = format!("while ! test -e {gate}; do sleep 0.05; done");
+        // Nodes are ready before their workers connect. Until then, a run waits for a worker and not for its group.
+        cluster.run_sample_task().await?;
         let mut ids = Vec::new();
         for _ in 0..4 {
             let argv = recorder.argv_with_script("g", &wait);

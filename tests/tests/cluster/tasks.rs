@@ -1,6 +1,6 @@
 //! Commands for tasks, through any node.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, pause_briefly, rows, text};
 use anyhow::{Context, ensure};
 use sched_tests::cli::{NOT_FOUND, REFUSED};
 use sched_tests::{Plan, Recorder, eventually, scenario, tasks};
@@ -69,8 +69,7 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
         recorder.wait_for_starts("beat", seen + 2, EVENT_TIMEOUT).await?;
 
         // A task paused until a given time resumes by itself.
-        let until = tasks::rfc3339(tasks::now_ms() + 2000);
-        cluster.cli_ok(&["pause", "beat", "--until", &until]).await?;
+        pause_briefly(cluster, "beat").await?;
         let seen = recorder.starts_by_note()["beat"].len();
         recorder.wait_for_starts("beat", seen + 2, EVENT_TIMEOUT).await?;
 

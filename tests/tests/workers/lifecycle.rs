@@ -19,6 +19,11 @@ pub(super) fn plan_without_slots() -> Plan {
     Plan::nodes(3).with_option("--slots", "0")
 }
 
+/// Returns a script that runs until the test creates the file `go`.
+fn wait_for_go(cluster: &Cluster) -> String {
+    format!("until [ -e '{}' ]; do sleep 0.1; done", cluster.file("go").display())
+}
+
 async fn workers(cluster: &Cluster) -> Result<Vec<Value>> {
     let list = cluster.json(&["workers"]).await?;
     list.as_array().cloned().context("a list")
@@ -67,12 +72,13 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         let seen = await_worker(cluster, "a1", "is described", is_connected).await?;
         ensure!(seen["slots"] == 4 && seen["labels"]["gpu"] == "yes" && seen["node"].is_null(), "{seen}");
         let recorder = Recorder::new(cluster.file("starts"))?;
-        let argv = recorder.argv_with_script("long", "exec sleep 8");
+        let argv = recorder.argv_with_script("long", &wait_for_go(cluster));
         let id = cluster.enqueue_command(&["--require", "gpu=yes"], &argv).await?;
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         cluster.kill_leader().await?;
         cluster.leader().await?;
         await_worker(cluster, "a1", "is with the next leader", is_connected).await?;
+        std::fs::write(cluster.file("go"), "")?;
         cluster.cli_ok(&["wait", &id.to_string()]).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1, "the run went on: {runs}");
@@ -96,7 +102,7 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
     scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
         let mut a1 = start_worker(cluster, "a1", &[]).await?;
         let recorder = Recorder::new(cluster.file("starts"))?;
-        let argv = recorder.argv_with_script("long", "exec sleep 20");
+        let argv = recorder.argv_with_script("long", &wait_for_go(cluster));
         let long = cluster.enqueue_command(&[], &argv).await?;
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         cluster.cli_ok(&["workers", "drain", "a1", "--note", "new disk"]).await?;
@@ -108,6 +114,7 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
         ensure!(seen["drained"] == true && seen["drain_note"] == "new disk", "{seen}");
         let other = cluster.enqueue(&["--", "true"]).await?;
         check_explained_as_drained(cluster, other).await?;
+        std::fs::write(cluster.file("go"), "")?;
         cluster.cli_ok(&["wait", &long.to_string()]).await?;
         // The drain also holds for a new session.
         a1.signal(Signal::TERM)?;

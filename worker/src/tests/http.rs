@@ -238,10 +238,12 @@ async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     let mut action = get(&url);
     action.timeout_ms = Some(150);
     assert_eq!(run(action).await.verdict, failure("no full answer within 150ms"));
+    // A new listener, because the first request may have timed out before it connected.
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
     let (bench, stopper, begin) = (RunnerHarness::new(), StopRequester::new(), Instant::now());
     let running = bench.spawn(http_job(1, get(&url)), stopper.clone());
-    let _first = listener.accept().await.unwrap();
-    let _second = listener.accept().await.unwrap();
+    let _connection = listener.accept().await.unwrap();
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     assert_eq!(running.await.unwrap().verdict, Verdict::Cancelled);
     assert!(begin.elapsed() < Duration::from_secs(10));
