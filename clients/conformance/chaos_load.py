@@ -21,6 +21,9 @@ from drivers import LIBRARIES, Client, DriverError, Process
 CALL_INTERVAL, KILL_INTERVAL = 0.15, 25
 #: Time for all calls to end after the load.
 END_TIMEOUT = 90
+#: The program of the job `steps`, and its result.
+PROGRAM = [{"run": "a"}, {"sleep": "nap", "for": "300ms"}, {"gather": "parts", "programs": [[{"run": "b"}]]}, {"run": "c"}]
+PROGRAM_RESULT = ["a", None, [["b"]], "c"]
 
 
 def run_load(language: str, folder: Path, rng: random.Random, stack: ExitStack) -> list[str]:
@@ -33,23 +36,26 @@ def run_load(language: str, folder: Path, rng: random.Random, stack: ExitStack) 
 
     log = stack.enter_context(open(folder / "workers.log", "w"))
     client = stack.enter_context(Client([*LIBRARIES[language], "client"], environment(), stdout=PIPE))
-    workers, calls = {prefetch: start_worker(prefetch) for prefetch in (0, 8)}, dict[str, str]()
+    workers, calls = {prefetch: start_worker(prefetch) for prefetch in (0, 8)}, dict[str, tuple[str, str]]()
+    kinds = [("mark", {}), ("mark", {"delay": "2s"}), ("limited", {}), ("span", {"key": "k"}), ("steps", {})]
     kill_at = time.monotonic() + rng.uniform(0, KILL_INTERVAL)
     while not select.select([sys.stdin], [], [], rng.expovariate(1 / CALL_INTERVAL))[0]:
         if time.monotonic() > kill_at:
             prefetch, kill_at = rng.choice(list(workers)), time.monotonic() + KILL_INTERVAL
             workers[prefetch].kill()
             workers[prefetch] = start_worker(prefetch)
-        job, options = rng.choices([("mark", {}), ("mark", {"delay": "2s"}), ("limited", {}), ("span", {"key": "k"})], [9, 3, 1, 3])[0]
+        job, options = rng.choices(kinds, [9, 3, 1, 3, 1])[0]
         tag = os.urandom(6).hex()
+        args: dict[str, object] = {"tag": tag, "program": PROGRAM} if job == "steps" else {"tag": tag}
         with suppress(DriverError):
-            calls.setdefault(client.enqueue(job, {"tag": tag}, **options), "" if job == "span" else tag)
+            calls.setdefault(client.enqueue(job, args, **options), (job, "" if job == "span" else tag))
 
     wrongs, results, deleted, until = [], [], [], time.monotonic() + END_TIMEOUT
-    for call, tag in calls.items():
+    for call, (job, tag) in calls.items():
         try:
-            results.append(client.result(call, max(0, until - time.monotonic())))
-            wrongs += [f"run {call} has the result {results[-1]}, not {tag}"] if tag and results[-1] != tag else []
+            result, expected = client.result(call, max(0, until - time.monotonic())), PROGRAM_RESULT if job == "steps" else tag
+            results.append(tag or result)
+            wrongs += [f"run {call} has the result {result}, not {expected}"] if tag and result != expected else []
         except DriverError as error:
             if os.environ.get("LOW_DISKS") == "true" and "does not exist" in str(error):
                 deleted.append(tag)
