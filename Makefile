@@ -78,6 +78,7 @@ chaos: setup ## run a cluster under real faults: MINUTES=60, MIXES=…, SECONDS 
 	target/$(PROFILE)/chaos --minutes "$${MINUTES:-60}" $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(if $(MIXES),--mixes $(MIXES))
 
 soak: setup ## run a cluster under kills and frequent snapshots, and report what grows: MINUTES=100
+	@scripts/setup.sh client
 	@$(PROGRAMS)
 	target/$(PROFILE)/soak --minutes "$${MINUTES:-100}"
 

@@ -1,7 +1,7 @@
-"""The jobs of `make chaos`: `chaos_load.py FOLDER SEED` calls them in both libraries until its input ends, and kills workers meanwhile.
+"""The jobs of `make chaos` and `make soak`: `chaos_load.py FOLDER SEED` calls them in both libraries, and kills workers meanwhile.
 
-It then prints each violation: a call that was acknowledged and did not run, or two calls with one key that ran at once. If the
-environment has LOW_DISKS=true, the cluster may delete finished calls to free space, and the jobs' own events must show that these ran.
+When its input ends after a line, it prints each violation: an acknowledged call that did not run, or two with one key that ran at once.
+With DELETES_CALLS=true, the cluster may delete finished calls, and the jobs' own events must show that these ran.
 """
 
 import json
@@ -12,15 +12,17 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from io import BufferedReader
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
+from typing import cast
 
 from drivers import LIBRARIES, Client, DriverError, Process
 
 #: Mean time between two calls, and between two kills of a worker, in seconds.
 CALL_INTERVAL, KILL_INTERVAL = 0.15, 25
-#: Time for all calls to end after the load.
-END_TIMEOUT = 90
+#: Time for all calls to end after the load, and further time to read each result.
+END_TIMEOUT, READ_TIME = 90, 0.01
 #: The program of the job `steps`, and its result.
 PROGRAM = [{"run": "a"}, {"sleep": "nap", "for": "300ms"}, {"gather": "parts", "programs": [[{"run": "b"}]]}, {"run": "c"}]
 PROGRAM_RESULT = ["a", None, [["b"]], "c"]
@@ -49,15 +51,18 @@ def run_load(language: str, folder: Path, rng: random.Random, stack: ExitStack) 
         args: dict[str, object] = {"tag": tag, "program": PROGRAM} if job == "steps" else {"tag": tag}
         with suppress(DriverError):
             calls.setdefault(client.enqueue(job, args, **options), (job, "" if job == "span" else tag))
+    # Without a line, the test has failed or was interrupted, and its cluster is gone.
+    if not cast(BufferedReader, sys.stdin.buffer).peek():
+        return []
 
-    wrongs, results, deleted, until = [], [], [], time.monotonic() + END_TIMEOUT
+    wrongs, results, deleted, until = [], [], [], time.monotonic() + END_TIMEOUT + READ_TIME * len(calls)
     for call, (job, tag) in calls.items():
         try:
             result, expected = client.result(call, max(0, until - time.monotonic())), PROGRAM_RESULT if job == "steps" else tag
             results.append(tag or result)
             wrongs += [f"run {call} has the result {result}, not {expected}"] if tag and result != expected else []
         except DriverError as error:
-            if os.environ.get("LOW_DISKS") == "true" and "does not exist" in str(error):
+            if os.environ.get("DELETES_CALLS") == "true" and "does not exist" in str(error):
                 deleted.append(tag)
             else:
                 wrongs.append(f"run {call}: {error}")

@@ -68,7 +68,16 @@ fn print_table(soaked: &SoakResult) -> bool {
         ),
         ("calls that failed in 30 s", "0".to_owned(), soaked.failed.to_string(), soaked.failed == 0),
         ("runs that failed", "0".to_owned(), soaked.runs_failed.to_string(), soaked.runs_failed == 0),
+        (
+            "violations in calls of jobs",
+            "0".to_owned(),
+            soaked.violations.len().to_string(),
+            soaked.violations.is_empty(),
+        ),
     ];
+    for violation in &soaked.violations {
+        println!("{violation}");
+    }
     println!("\n| what | promised | measured |\n|---|---|---|");
     for (what, promised, measured, kept) in &rows {
         let miss = if *kept { "" } else { " (**missed**)" };

@@ -4,9 +4,8 @@
 //! node (`disk`), and processes that end with it. Outside the cluster and its faults, `recorder` sees each task process start and end,
 //! `workload` records calls and answers, and `faults` records faults and their evidence. `read` reads every node after the last heal.
 //! Together they make a [`History`](crate::checker::History), which [`crate::checker`] checks. `mixes` contains the scenarios and `figures`
-//! their results. `applications` adds callers and workers of the job libraries.
+//! their results. `load::applications` adds callers and workers of the job libraries.
 
-mod applications;
 mod disk;
 mod faults;
 mod figures;

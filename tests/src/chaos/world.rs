@@ -1,6 +1,5 @@
 //! A cluster in its sandbox, with its load, faults and recorder.
 
-use super::applications::Applications;
 use super::disk::Disk;
 use super::net::{self, Network};
 use super::proxy::Proxies;
@@ -9,6 +8,7 @@ use super::shim::{Shim, Tools};
 use super::workload::{LONG_LEASE_PREFIX, Rates, Workload};
 use super::{read, watch};
 use crate::checker::{self, Bounds, FORMAT_VERSION, Fault, FaultKind, History, Process, last_heal_ms};
+use crate::load::applications::Applications;
 use crate::{Cluster, Node, Plan, Site, eventually};
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;

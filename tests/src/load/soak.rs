@@ -4,6 +4,7 @@
 //! History is limited to a small number of tasks, so that the state stops growing early. Only the audit log needs hours to reach
 //! its limit.
 
+use super::applications::Applications;
 use crate::{Cluster, Plan, procfs, tasks};
 use anyhow::{Context, Result, ensure};
 use sched_client::Options;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Log entries between snapshots; the default is ten times as many.
 const SNAPSHOT_ENTRIES: &str = "2000";
-/// Number of ended tasks to keep.
+/// Number of ended tasks to keep, and of finished calls.
 const RETENTION_SETTING: &str = "keep_ended_tasks=2000";
 /// Recurring tasks and their interval: a hundred runs per second.
 const RECURRING_TASKS: u64 = 500;
@@ -71,6 +72,8 @@ pub struct SoakResult {
     pub runs_failed: u64,
     /// Snapshots made by the node that is never killed.
     pub snapshots: f64,
+    /// Violations that the applications found in their calls.
+    pub violations: Vec<String>,
 }
 
 impl SoakResult {
@@ -115,6 +118,7 @@ pub async fn soak(length: Duration) -> Result<SoakResult> {
 async fn load_and_kill(cluster: &mut Cluster, length: Duration) -> Result<SoakResult> {
     cluster.cli_ok(&["config", "set", RETENTION_SETTING]).await?;
     submit_recurring_tasks(cluster).await?;
+    let applications = Applications::start(cluster, 1, true).await?;
     let load = Load::start(cluster)?;
     let mut soaked = SoakResult::default();
     let start = Instant::now();
@@ -137,6 +141,7 @@ async fn load_and_kill(cluster: &mut Cluster, length: Duration) -> Result<SoakRe
         }
     }
     (soaked.acknowledged, soaked.failed) = load.end().await?;
+    soaked.violations = applications.finish().await?;
     let status = cluster.nodes[cluster.leader().await?].status().await?;
     (soaked.finished, soaked.runs_failed) = (status.finished, status.failed);
     let witness = &cluster.nodes[OBSERVED_NODE];

@@ -3,17 +3,18 @@
 use crate::{Cluster, binaries};
 use anyhow::{Context, Result};
 use std::process::Stdio;
+use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
-/// The running load.
-pub(super) struct Applications(Child);
+/// The running load. If it is dropped, its input closes, and it kills its workers and exits.
+pub(crate) struct Applications(Child);
 
 impl Applications {
     /// Starts the load, with the addresses of all nodes, spare ones included.
     ///
     /// # Errors
     /// The cluster creates no token, or Python is not set up.
-    pub(super) async fn start(cluster: &Cluster, seed: u64, has_low_disks: bool) -> Result<Self> {
+    pub(crate) async fn start(cluster: &Cluster, seed: u64, deletes_calls: bool) -> Result<Self> {
         let token = cluster.cli_ok(&["token", "create", "jobs", "--role", "app", "--program"]).await?;
         let child = Command::new(binaries::repository().join(".tools/python/bin/python"))
             .arg(binaries::repository().join("clients/conformance/chaos_load.py"))
@@ -21,19 +22,20 @@ impl Applications {
             .arg(seed.to_string())
             .env("SCHED_ENDPOINT", cluster.endpoints().join(","))
             .env("SCHED_TOKEN", token.trim())
-            .env("LOW_DISKS", has_low_disks.to_string())
+            .env("DELETES_CALLS", deletes_calls.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .kill_on_drop(true)
             .spawn();
         Ok(Self(child.context("starting Python; `scripts/setup.sh client` installs it")?))
     }
 
-    /// Ends the load by closing its input, waits for its jobs, and returns the violations.
+    /// Ends the load, waits for its jobs, and returns the violations.
     ///
     /// # Errors
     /// Its output cannot be read.
-    pub(super) async fn finish(self) -> Result<Vec<String>> {
+    pub(crate) async fn finish(mut self) -> Result<Vec<String>> {
+        // If the load has died, its exit status says more than this error.
+        let _ = self.0.stdin.take().context("its input")?.write_all(b"\n").await;
         let output = self.0.wait_with_output().await?;
         let failure = (!output.status.success()).then(|| format!("the load of jobs ended with {}", output.status));
         Ok(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).chain(failure).collect())
