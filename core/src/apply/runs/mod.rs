@@ -110,15 +110,16 @@ impl ApplyContext<'_> {
     }
 
     /// Applies the overlap policy to a run that an operator starts or retries. Runs that are waiting for upstream tasks do not block the
-    /// operator's run.
+    /// operator's run. A subtask, which has a `parent`, follows its own rule. The run must not be a call.
     pub(crate) fn manual_run_state(
         &mut self,
         id: TaskId,
         status: &TaskStatus,
         origin: &RunOrigin,
+        parent: Option<RunId>,
     ) -> Result<InitialRunState, HandlerError> {
-        if *origin == RunOrigin::Call {
-            return Ok(InitialRunState::Ready);
+        if let Some(parent) = parent {
+            return self.place_subtask(parent, id, status);
         }
         if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
             let what = format!("task {id} has {} unfinished runs, which is the maximum", limits::LIVE_RUNS_MAX);

@@ -61,7 +61,12 @@ pub(crate) fn resolve_lost_run(
                 // The run keeps its place in its concurrency group.
                 status.pause.as_ref().map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
             } else {
-                match ctx.manual_run_state(id.task, &status, &old.origin)? {
+                match ctx.manual_run_state(
+                    id.task,
+                    &status,
+                    &old.origin,
+                    old.subtask.as_ref().map(|link| link.parent),
+                )? {
                     InitialRunState::Ready => ctx.state_for_due_run(&status, &new)?,
                     InitialRunState::Deferred => RunState::Pending(Deferred),
                 }

@@ -40,10 +40,8 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     if !old.uses_task_quota() {
         ctx.require_task_quota(&old.namespace)?;
     }
-    let place = match &old_run.subtask {
-        Some(link) => ctx.place_subtask(link.parent, id.task, &old)?,
-        None => ctx.manual_run_state(id.task, &old, &old_run.origin)?,
-    };
+    let place =
+        ctx.manual_run_state(id.task, &old, &old_run.origin, old_run.subtask.as_ref().map(|link| link.parent))?;
     let mut run = old_run.clone();
     begin_new_round(&mut run);
     run.adopt_policy(&status);

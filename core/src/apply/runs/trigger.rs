@@ -36,10 +36,7 @@ pub(crate) fn trigger_now(
     let old = ctx.status(id)?;
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
     let origin = RunOrigin::Manual(request);
-    let place = match parent {
-        Some(parent) => ctx.place_subtask(parent, id, &old)?,
-        None => ctx.manual_run_state(id, &old, &origin)?,
-    };
+    let place = ctx.manual_run_state(id, &old, &origin, parent)?;
     let mut status = old.clone();
     let new = NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
     let run = ctx.create_run(id, &mut status, new, place)?;
