@@ -239,14 +239,14 @@ async fn roll_back(cluster: &CommandContext, record: &mut Record, earlier: &BTre
     let is_off = |job: &&Handover| machine::is_switched_off(&job.origin, &job.name).unwrap_or(true);
     let own = record.jobs.iter().filter(|job| !job.is_among(earlier));
     let names: Vec<&str> = own.filter(is_off).map(|job| job.name.as_str()).collect();
-    let state = match names.split_last() {
-        None => "It has left no original switched off".to_owned(),
-        Some((last, _)) => format!(
-            "The originals of {} are switched off, and {last} may have no task. `schedcli import undo` restores all originals",
+    match names.last() {
+        None => "schedcli: the take-over has failed. It has left no original switched off".to_owned(),
+        Some(last) => format!(
+            "schedcli: the take-over is incomplete, and its rollback has failed: {error}\n\
+             The originals of {} are switched off, and {last} may have no task. `schedcli import undo` restores all originals",
             names.join(", ")
         ),
-    };
-    format!("schedcli: the take-over is incomplete, and its rollback has failed: {error}\n{state}")
+    }
 }
 
 /// A task of an earlier take-over on this machine, or on one that had its name.

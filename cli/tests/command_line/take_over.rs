@@ -340,7 +340,7 @@ async fn take_over_and_undo_change_nothing_on_a_full_disk() {
         let before = state().await;
         for (disk, file) in [(&etc, CRONTAB_PATH), (&var, RECORD)] {
             let ran = disk.while_full(machine.run(&line)).await;
-            assert!(!ran.stderr.contains("this as root"), "{ran:?}");
+            assert!(!ran.stderr.contains("this as root") && !ran.stderr.contains("rollback has failed"), "{ran:?}");
             ran.expect_failure(1, &[file, "No space left"]);
             assert_eq!(state().await, before, "{line}, without space for {file}");
         }
