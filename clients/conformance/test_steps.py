@@ -366,6 +366,9 @@ def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gat
     subtasks = [call.step("parts", "open")["subtasks"][0]["run"] for call in calls]
     for call in calls:
         call.wait_for_suspension()
+    # A subtask with steps fails with its parent, so that retention keeps them.
+    kept = subtasks.pop(1)
+    eventually("the subtask has a step", lambda: app.run(kept)["pending"] == "suspended")
     cancelled.post("cancel")
     for call, step in [(failed, GIVE_UP_ONCE), (finished, B)]:
         call.deploy(step)
@@ -373,6 +376,7 @@ def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gat
     app.cluster.api("POST", f"/runs/{subtasks[-1]}/cancel")
     for run in [cancelled.id, *subtasks]:
         app.wait_for_end(run, "TERMINATED")
+    app.wait_for_end(kept, "FAILED")
     assert "parts" in bereft.failure()["reason"] and finished.result() == ["b"] and app.events().count("attempt cancelled") == 1
 
 

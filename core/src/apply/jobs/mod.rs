@@ -15,6 +15,7 @@ use crate::ids::{RunId, TaskId, TaskRef};
 use crate::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
 use crate::jobs::{CallPosition, CallStage, Release, ReleaseId, not_a_job};
 use crate::limits::{ITEMS_PER_COMMAND_MAX, RELEASES_MAX};
+use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{Key, Table, keys};
 use crate::task::{PolicySpec, TaskStatus};
@@ -69,6 +70,13 @@ impl ApplyContext<'_> {
     /// Stores a call that has ended or is LOST. The task's status stays as it is, because its history and health describe its schedule.
     pub(crate) fn end_call(&mut self, status: &TaskStatus, old: &Run, mut new: Run) -> Result<(), StorageFault> {
         new.releases = None;
+        // A retry of the failed parent needs the steps of this subtask, and retention deletes cancelled calls much sooner than failed ones.
+        if new.reason == RunReason::Stopped(StopReason::ParentEnded)
+            && let (RunState::Terminated, Some(link), Some(_)) = (new.state, &new.subtask, &new.steps)
+            && self.find_run(link.parent)?.is_some_and(|parent| parent.state == RunState::Failed)
+        {
+            new.state = RunState::Failed;
+        }
         self.classify_failure(&mut new)?;
         self.update_run(old, &new)?;
         if new.state.is_terminal() {
