@@ -280,6 +280,7 @@ fn prepare_dev_cluster(mut settings: Settings) -> Result<Config, ConfigError> {
     settings.peer_listen.get_or_insert_with(|| free_address(7500));
     settings.common.log.get_or_insert_with(|| DEV_LOG_FILTER.to_owned());
     settings.initial_cluster = None;
+    settings.join = None;
     Config::resolve(settings)
 }
 
