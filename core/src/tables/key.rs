@@ -347,11 +347,6 @@ impl<'a> Key<'a> {
         (Key::Minute(from).encode(), Key::Minute(to).encode())
     }
 
-    /// Returns the range of a task's runs from number `first` on.
-    pub fn task_runs_range(task: TaskId, first: u64) -> KeyRange {
-        (Key::Run(RunId::new(task, first)).encode(), (task.0 + 1).to_be_bytes().to_vec())
-    }
-
     /// Returns the key range for a task's unfinished child runs whose run numbers lie in `numbers`.
     pub fn unfinished_children_range(task: TaskId, numbers: std::ops::Range<u64>) -> KeyRange {
         let key = |number| Key::UnfinishedChild(RunId::new(task, number)).encode();

@@ -94,7 +94,7 @@ impl Machine {
     }
 
     fn runs(&self) -> Vec<Run> {
-        let (from, to) = Key::task_runs_range(TASK, 0);
+        let [from, to] = [0, u64::MAX].map(|number| Key::Run(RunId::new(TASK, number)).encode());
         let rows = self.tables.scan(Table::Runs, &from, &to, 100_000).expect("readable");
         rows.iter().map(|(_, value)| decode(Kind::Run, value).expect("a run")).collect()
     }

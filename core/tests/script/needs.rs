@@ -95,7 +95,8 @@ impl ScriptRunner {
     }
 
     fn show_needs(&self, out: &mut String, task: &str) {
-        let (from, to) = Key::task_runs_range(run_id(&format!("{task}:1")).task, 0);
+        let [from, to] =
+            [0, u64::MAX].map(|number| Key::Run(RunId::new(run_id(&format!("{task}:1")).task, number)).encode());
         for (_, value) in self.tables.scan(Table::Runs, &from, &to, 1000).expect("readable") {
             let run: Run = decode(Kind::Run, &value).expect("run");
             let mut line = format!("  run {} at={} {}", run.id, run.scheduled_at.as_millis(), show_state(run.state));

@@ -428,7 +428,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
 
     /// Lists one task's runs by descending run number. Only run numbers less than `below` are included.
     fn list_task_runs(mut self, task: TaskId, mut below: u64) -> Result<ListRunsReply, StorageFault> {
-        let (from, _) = Key::task_runs_range(task, 0);
+        let from = Key::Run(RunId::new(task, 0)).encode();
         'scans: loop {
             let to = Key::Run(RunId::new(task, below)).encode();
             let pairs = self.view.scan_back(Table::Runs, &from, &to, self.page.limit + 1)?;

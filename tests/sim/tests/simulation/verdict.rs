@@ -234,7 +234,7 @@ fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, StorageFault> 
 }
 
 fn read_runs(view: &impl View, id: TaskId) -> Result<Vec<Run>, StorageFault> {
-    let (from, to) = Key::task_runs_range(id, 0);
+    let [from, to] = [0, u64::MAX].map(|number| Key::Run(RunId::new(id, number)).encode());
     let pairs = view.scan(Table::Runs, &from, &to, RECORDS_MAX)?;
     pairs.iter().map(|(key, value)| decode_record(Table::Runs, key, value)).collect()
 }
