@@ -144,7 +144,7 @@ async fn populate_data_dir(
     if revoke_tokens {
         let ids = tables::keys::AccessToken::prefix().ids(&group.state.view(), usize::MAX)?;
         for id in ids {
-            apply_offline(&group, Command::Access(Box::new(AccessChange::RevokeToken { id })))?;
+            apply_offline(&group, AccessChange::RevokeToken { id }.into())?;
         }
     }
     let key = keys::restore(path, keys)?;

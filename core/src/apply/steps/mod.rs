@@ -41,7 +41,7 @@ pub(crate) fn write(
     }
     let (stored, now) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
     let (mut run, mut step) = (old.clone(), stored.clone().unwrap_or_else(|| Step::new(name, kind)));
-    let after = |ms: u64| Some(now.plus_millis(ms.cast_signed()));
+    let after = |ms: u64| Some(now.later_by(ms));
     let opened = |step, until| Step { state: Open, started_at: now, ended_at: None, until, ..step };
     let ended = |step, ran_ms: u64| Step {
         started_at: now.plus_millis(ran_ms.cast_signed().saturating_neg()),

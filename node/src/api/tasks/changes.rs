@@ -45,11 +45,7 @@ pub(crate) async fn dequeue(api: &CallerApi, mut call: v1::DequeueRequest) -> Re
     let task = from_wire::task_ref(call.task)?;
     let reply = stopped_task_reply(api, &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)?;
     // A task lives on while its dequeue is in the spool.
-    Ok(if reply.state() == sched_proto::v1::TaskState::Terminated {
-        reply
-    } else {
-        complete_task_reply(api, reply).await
-    })
+    Ok(if reply.state() == v1::TaskState::Terminated { reply } else { complete_task_reply(api, reply).await })
 }
 
 /// Builds the reply for a task that was paused or dequeued. Neither changes which workers have a copy of it.
@@ -308,9 +304,7 @@ pub(crate) async fn reschedule_task(api: &CallerApi, mut call: v1::MoveRequest) 
     let reply = propose_with_retry(api, &context, task, Call::Move, pinned.is_some(), move |api, seen, now| {
         let at = match start {
             v1::move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
-            v1::move_request::Start::InMs(ms) => {
-                Schedule::In { delay_ms: ms }.resolve_delay(now).instant().unwrap_or(now)
-            }
+            v1::move_request::Start::InMs(ms) => now.later_by(ms),
         };
         build_move_command(&api.zones, seen, pinned, at, late_ok, now)
     })

@@ -189,7 +189,7 @@ fn recompute_page(
             if let (Schedule::In { delay_ms }, NextRun::At(_)) = (&task.spec.schedule, status.next)
                 && task.created_at > now
             {
-                let next = NextRun::At(now.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)));
+                let next = NextRun::At(now.later_by(*delay_ms));
                 changes.push(RunTimeChange { id, task, status, next });
             }
             continue;
