@@ -168,9 +168,6 @@ impl TimelineRows {
     /// Adds the tasks that are due before `to`.
     fn with_due_tasks(mut self, view: &impl View, to: Timestamp) -> Result<Self, StorageFault> {
         let (first, end) = Key::waiting_range_until(to.plus_millis(-1));
-        if first >= end {
-            return Ok(self);
-        }
         let waiting = scan_waiting_queue(view, &first, &end, TASKS_READ_MAX)?;
         self.more |= waiting.len() == TASKS_READ_MAX;
         for (key, _) in waiting {
