@@ -203,50 +203,26 @@ fn every_value_flag_has_an_invalid_value_case() {
     }
 }
 
-/// Describes a flag. Other arguments, the flags of subverbs and those that the head of the page explains are only named.
-fn describe_argument(arg: &clap::Arg, is_subverb: bool) -> String {
-    let value = arg.get_value_names().map(|names| names.join(" "));
-    let value = value.unwrap_or_else(|| arg.get_id().as_str().to_uppercase());
-    let help = arg.get_long_help().or(arg.get_help()).unwrap_or_default();
-    match arg.get_long() {
-        None if arg.is_required_set() => format!("`{value}`"),
-        None => format!("`[{value}]`"),
-        Some(long) if is_subverb || ["tz", "limit", "yes"].contains(&long) => format!("`--{long}`"),
-        Some(long) if arg.get_action().takes_values() => format!("`--{long} {value}`: {help}"),
-        Some(long) => format!("`--{long}`: {help}"),
-    }
-}
-
 /// Adds a line for each verb below a command that does something itself.
 fn list_verbs(command: &clap::Command, name: &str, table: &mut String) {
     for verb in command.get_subcommands() {
         let name = format!("{name}{}", verb.get_name());
         if let Some((_, heading)) = VERB_GROUPS.iter().find(|(first, _)| *first == name) {
-            table
-                .push_str(&format!("\n## {heading}\n\n| verb | what it does | arguments and flags |\n|---|---|---|\n"));
+            table.push_str(&format!("\n## {heading}\n\n| verb | what it does |\n|---|---|\n"));
         }
         if verb.is_subcommand_required_set() {
             list_verbs(verb, &format!("{name} "), table);
             continue;
         }
-        // The flags of a task have a table of their own.
-        let flags: Vec<String> = verb
-            .get_arguments()
-            .filter(|arg| match name.as_str() {
-                "enqueue" | "update" => sched_document::field(arg.get_id().as_str()).is_none(),
-                _ => !arg.get_id().as_str().starts_with("schedule."),
-            })
-            .map(|arg| describe_argument(arg, name.contains(' ')).replace('|', "\\|"))
-            .collect();
         let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
-        table.push_str(&format!("| `{name}` | {about} | {} |\n", flags.join("<br>")));
+        table.push_str(&format!("| `{name}` | {about} |\n"));
         // One that does something itself and has verbs below it.
         list_verbs(verb, &format!("{name} "), table);
     }
 }
 
 #[test]
-fn command_docs_list_every_verb_and_flag() {
+fn command_docs_list_every_verb() {
     let mut table = String::new();
     list_verbs(&Cli::command(), "", &mut table);
     assert_page_ends_with_table("commands.md", table.trim_start());
