@@ -1,4 +1,5 @@
-//! Builds the message body for each [`Format`]. `docs/reference/alerts.md` cites the sources for the size limits.
+//! Builds the message body for each [`Format`]. The size limits come from the services' documentation: Slack's Block Kit,
+//! Discord's Execute Webhook, Teams' incoming webhooks, and PagerDuty's Events API v2.
 
 use super::endpoint::Endpoint;
 use super::message::{Item, Message, Text, defuse, hash_to_id};
