@@ -20,8 +20,8 @@ use folders::is_reserved_id;
 use rustix::process::geteuid;
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use sched_core::access::AllowList;
+use sched_supervisor::Credentials;
 use sched_supervisor::Login;
-use sched_supervisor::pre_exec::Credentials;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 

@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, ProcessSpec, pre_exec};
+use sched_supervisor::{AttemptFile, ProcessSpec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -316,7 +316,7 @@ impl CommandExecutor {
             umask: place.umask,
             entry: place.entry,
             login: place.login,
-            limits: pre_exec::Limits { cpu_s, memory_bytes, files },
+            limits: sched_supervisor::Limits { cpu_s, memory_bytes, files },
             keep_processes: action.keep_processes,
             ..ProcessSpec::default()
         };

@@ -3,7 +3,7 @@
 
 use nix::unistd::{self, Gid, Uid, getgrouplist};
 use parking_lot::Mutex;
-use sched_supervisor::pre_exec::Credentials;
+use sched_supervisor::Credentials;
 use sched_supervisor::time_since_boot;
 use std::collections::BTreeMap;
 use std::ffi::CString;

@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, unmount};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::text::hex;
-use sched_supervisor::pre_exec::Credentials;
+use sched_supervisor::Credentials;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, Permissions};

@@ -36,7 +36,7 @@ mod mask;
 mod order;
 mod output;
 mod pam;
-pub mod pre_exec;
+mod pre_exec;
 mod procs;
 mod request;
 mod result;
@@ -59,7 +59,7 @@ pub use procs::{ProcessStat, processes};
 pub use request::{Files, send_request};
 pub use result::{RESULT_VARIABLE, read_result};
 pub use server::{ForkServer, main, supervisor_program};
-pub use spec::ProcessSpec;
+pub use spec::{Credentials, Limits, ProcessSpec};
 pub use tree::kill_processes_of;
 
 /// Interval for polling an attempt file. After a worker restart, both the supervisor and the new worker poll the file, because they have no

@@ -3,7 +3,7 @@
 //! The steps run between fork and exec, where a process must not allocate or lock. So `PreExec` prepares all values in advance.
 #![allow(unsafe_code, reason = "`keyctl` has no safe wrapper: see the block for what makes it safe")]
 
-use crate::{ProcessSpec, fork};
+use crate::{Limits, ProcessSpec, fork};
 use rustix::fs::Mode;
 use rustix::process::{
     DumpableBehavior, Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_dumpable_behavior,
@@ -13,7 +13,6 @@ use rustix::thread::{
     Gid, Uid, capabilities, clear_ambient_capability_set, set_capabilities, set_thread_gid, set_thread_groups,
     set_thread_res_uid,
 };
-use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -22,28 +21,6 @@ use std::path::PathBuf;
 
 /// Seconds between the soft limit on processor time, which triggers SIGXCPU, and the hard limit, which triggers SIGKILL.
 const CPU_GRACE_S: u64 = 2;
-
-/// User and group ids of a process.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Credentials {
-    /// User id.
-    pub uid: u32,
-    /// Primary group id.
-    pub gid: u32,
-    /// All group ids, including the primary one.
-    pub groups: Vec<u32>,
-}
-
-/// Resource limits of a process, enforced by the system. If a field is `None`, the process inherits the worker's limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Limits {
-    /// Processor time in seconds, after which the process is ended.
-    pub cpu_s: Option<u64>,
-    /// Maximum size of the address space, in bytes. Allocations that would exceed this size fail.
-    pub memory_bytes: Option<u64>,
-    /// Maximum number of open files.
-    pub files: Option<u32>,
-}
 
 /// Settings that are applied to a new process before its program starts. The process's children inherit the resource limits, but usage is
 /// counted separately for each process.

@@ -3,7 +3,6 @@
 use crate::Lease;
 use crate::cgroup::RunCgroup;
 use crate::pam::Login;
-use crate::pre_exec::{Credentials, Limits};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
@@ -14,6 +13,28 @@ use std::time::Duration;
 
 /// Maximum size of an encoded process description. This is ample, because a task and its secrets are limited to about 1 MiB.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// User and group ids of a process.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Credentials {
+    /// User id.
+    pub uid: u32,
+    /// Primary group id.
+    pub gid: u32,
+    /// All group ids, including the primary one.
+    pub groups: Vec<u32>,
+}
+
+/// Resource limits of a process, enforced by the system. If a field is `None`, the process inherits the worker's limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Limits {
+    /// Processor time in seconds, after which the process is ended.
+    pub cpu_s: Option<u64>,
+    /// Maximum size of the address space, in bytes. Allocations that would exceed this size fail.
+    pub memory_bytes: Option<u64>,
+    /// Maximum number of open files.
+    pub files: Option<u32>,
+}
 
 /// Description of a process and its supervision.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]

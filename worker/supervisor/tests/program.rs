@@ -4,7 +4,7 @@
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
-use sched_supervisor::pre_exec::Credentials;
+use sched_supervisor::Credentials;
 use sched_supervisor::{
     ACCOUNT_REFUSED_ERRNO, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Files, ForkServer, Lease, Login, ProcessEnd,
     ProcessSpec, SESSION_FAILED_ERRNO, SUPERVISOR_ARG, StopReason, SupervisorCommand, send_request, time_since_boot,
