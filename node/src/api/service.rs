@@ -1,6 +1,6 @@
 //! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring module.
 
-use super::cluster::{channels, check, members, overview, problems, workers};
+use super::cluster::{channels, check, overview, problems, workers};
 use super::jobs::{enqueue, publish, steps, sweeps};
 use super::tasks::{apply, changes, definitions, submit, task_lists};
 use super::{
@@ -129,7 +129,7 @@ serve! {
         status(StatusRequest) = overview::status;
         nodes(NodesRequest) = overview::list_nodes;
         check(CheckRequest) = check::check_cluster;
-        change_members(ChangeMembersRequest) = members::change_and_list;
+        change_members(ChangeMembersRequest) = overview::change_and_list;
     }
 
     type LogsStream = BoxStream<'static, Result<LogsChunk, Status>>;

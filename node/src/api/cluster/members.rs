@@ -1,19 +1,16 @@
 //! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would leave the cluster
 //! without a quorum are rejected.
 
-use super::overview::list_nodes;
 use crate::api::{ApiContext, CallerApi};
 use crate::status;
 use crate::status::ApiError;
 use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
 use sched_core::call::Call;
 use sched_core::{NodeId, Rejection};
-use sched_proto::metadata::FORWARDED_FOR;
 use sched_proto::v1::change_members_request::Change;
-use sched_proto::v1::{ChangeMembersRequest, HandOver, NodesReply, NodesRequest, ReplaceMember};
+use sched_proto::v1::{ChangeMembersRequest, HandOver, ReplaceMember};
 use sched_raft::Member;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -34,22 +31,12 @@ struct MembershipPlan {
     hand_over: bool,
 }
 
-/// Handles `ChangeMembers`.
-pub(crate) async fn change_and_list(api: &CallerApi, call: ChangeMembersRequest) -> Result<NodesReply, ApiError> {
-    change_membership(api, call).await?;
-    // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was already forwarded once. The leader has
-    // the best information about the nodes, and after the membership change another node may be the leader.
-    let mut api = api.clone();
-    Arc::make_mut(&mut api.headers).remove(FORWARDED_FOR);
-    Ok(list_nodes(&api, NodesRequest {}).await?)
-}
-
 /// Applies one membership change.
 ///
 /// # Errors
 /// Fails if the change is invalid or would leave the cluster without a quorum. Also fails if this node is no longer the leader. In that
 /// case the client repeats the call at the new leader.
-async fn change_membership(api: &CallerApi, call: ChangeMembersRequest) -> Result<(), ApiError> {
+pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersRequest) -> Result<(), ApiError> {
     // Authorize here: a membership change is not a command, so `apply` never checks it.
     api.caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
     let change = call.change.ok_or_else(|| {

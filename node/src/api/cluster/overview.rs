@@ -2,7 +2,7 @@
 //! from its own state. The reply says whether a quorum confirmed the status. A forwarded call carries the caller's token, so the leader
 //! decides what the caller may see.
 
-use super::members::wait_for_member_contact;
+use super::members::{change_membership, wait_for_member_contact};
 use super::problems;
 use crate::api::{ApiContext, CallerApi};
 use crate::health::{self, Finding, MemberHealth, Snapshot};
@@ -10,18 +10,20 @@ use crate::leader::cluster::health_snapshot;
 use crate::shared::StopOnFault;
 use crate::shared::connection_pool::Channel;
 use crate::state;
+use crate::status::ApiError;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, View};
 use sched_core::workers::session::serves_users;
-use sched_proto::metadata::{CLIENT_ADDRESS_KEY, UNCONFIRMED_READ, is_forwarded, set_forwarded_for};
+use sched_proto::metadata::{CLIENT_ADDRESS_KEY, FORWARDED_FOR, UNCONFIRMED_READ, is_forwarded, set_forwarded_for};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
-    ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState, SchedulerState, StatusReply,
-    StatusRequest,
+    ChangeMembersRequest, ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState,
+    SchedulerState, StatusReply, StatusRequest,
 };
 use sched_raft::Role;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Request, Status};
@@ -171,6 +173,16 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
 pub(crate) async fn list_nodes(api: &CallerApi, _: NodesRequest) -> Result<NodesReply, Status> {
     let StatusReply { nodes, confirmed, .. } = status(api, StatusRequest {}).await?;
     Ok(NodesReply { nodes, confirmed })
+}
+
+/// Handles `ChangeMembers`.
+pub(crate) async fn change_and_list(api: &CallerApi, call: ChangeMembersRequest) -> Result<NodesReply, ApiError> {
+    change_membership(api, call).await?;
+    // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was already forwarded once. The leader has
+    // the best information about the nodes, and after the membership change another node may be the leader.
+    let mut api = api.clone();
+    Arc::make_mut(&mut api.headers).remove(FORWARDED_FOR);
+    Ok(list_nodes(&api, NodesRequest {}).await?)
 }
 
 fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
