@@ -194,7 +194,7 @@ pub(crate) async fn explain_task_or_run(
             lines.extend(crate::leader::workers::local_tasks::explain(&view, &task.spec, &status));
             if status.job.is_some() && status.state.is_ended() {
                 lines.push(
-                    "A deployment dequeues a job that is no longer in the code, and restores one that is.".into(),
+                    "A deployment dequeues a job that is no longer in the code, and creates a new task if it comes back.".into(),
                 );
             }
             let shown = status.live.iter().take(EXPLAINED_RUNS_MAX);

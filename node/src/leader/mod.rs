@@ -111,7 +111,7 @@ impl LeaderTerm {
     }
 
     /// Proposes the commands together, and returns whether all were applied. Otherwise it logs the message `failure`.
-    async fn try_propose(&self, commands: Vec<Command>, failure: &str) -> bool {
+    pub(crate) async fn try_propose(&self, commands: Vec<Command>, failure: &str) -> bool {
         let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
         let error = self.replica.propose_internal(items).await.into_iter().find_map(Result::err);
         error.inspect(|error| tracing::info!(%error, term = self.number, "{failure}")).is_none()

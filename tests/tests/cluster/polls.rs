@@ -259,31 +259,36 @@ fn job_changes_once_all_workers_that_know_it_agree() {
             (connect_release(node, "old", "periodic").await?, connect_release(node, "new", "periodic").await?);
         expect(json!({"created": ["shop.n"], "waiting_for": ["old"], "unknown": ["shop.c"]})).await?;
         old.send(node, &json!({"leave": true})).await?.json()?;
-        let warning = "shop.c is no longer in the code, so its schedule was removed";
-        expect(json!({"updated": ["shop.b"], "dequeued": ["shop.c"], "warnings": [warning]})).await?;
-        let explained = cluster.cli_ok(&["explain", "shop.c"]).await?;
-        ensure!(explained.contains("DEQUEUED") && explained.contains("deployment"), "{explained}");
+        let warning = "shop.c is no longer in the code, so its schedule was removed.";
+        let id = cluster.json(&["get", "shop.c"]).await?["id"].clone();
+        expect(json!({"updated": ["shop.b"], "warnings": [warning]})).await?;
         expect(json!({})).await?;
+        let has_problem = async || anyhow::Ok(cluster.cli_ok(&["status"]).await?.contains("missed:shop.c"));
+        ensure!(has_problem().await?, "the removal opens a problem");
         ensure!(put_app(node, "old", &before).await?.json()?["waiting_for"] == json!(["new"]));
+        ensure!(!has_problem().await?, "the rollback closes the problem");
+        let restored = cluster.json(&["get", "shop.c"]).await?;
+        ensure!(restored["id"] == id && restored["next_run"].is_string(), "{restored}");
         let once = json!({"name": "shop.once", "action": {"queue": "q"}});
         for wrong in [once, periodic("other.x", "@daily"), periodic("shop.d", "@daily"), periodic("shop.e", "often")] {
             let answer = put_app(node, "new", &json!([periodic("shop.d", "@daily"), wrong])).await?;
             ensure!(answer.status == 422 && answer.body.contains("[1]."), "{answer:?}");
         }
 
-        // A job that has left the code stays while it has a call or is paused, but its schedule stops.
+        // A job that has left the code stays while it has a call, a pause or its problem, but its schedule stops.
         new.send(node, &json!({"leave": true})).await?.json()?;
         post_json(node, "/v1/calls", r#"[{"job": "shop.a"}]"#).await?;
         post_json(node, "/v1/tasks/shop.b/pause", "{}").await?;
         connect_release(node, "empty", "periodic").await?;
         let applied = put_app(node, "empty", &json!([])).await?.json()?;
-        ensure!(
-            applied["dequeued"] == json!(["shop.c", "shop.n"]) && applied["unknown"] == json!(["shop.a"]),
-            "{applied}"
-        );
+        ensure!(applied["dequeued"] == json!([]) && applied["unknown"] == json!(["shop.a"]), "{applied}");
         ensure!(applied["warnings"][0] == warning.replace("shop.c", "shop.a"), "{applied}");
         let kept = newest_definition(node, "shop.a").await?;
         ensure!(kept["schedule"] == json!({"manual": true}), "{kept}");
+        cluster.cli_ok(&["dismiss", "missed:shop.a", "missed:shop.b", "missed:shop.c"]).await?;
+        ensure!(put_app(node, "empty", &json!([])).await?.json()?["dequeued"] == json!(["shop.c"]));
+        let explained = cluster.cli_ok(&["explain", "shop.c"]).await?;
+        ensure!(explained.contains("DEQUEUED") && explained.contains("deployment"), "{explained}");
         Ok(())
     });
 }

@@ -16,9 +16,11 @@ use crate::state;
 use crate::status::ApiError;
 use prost::Message;
 use sched_core::access::Access;
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::{Incident, Report};
 use sched_core::call::Call;
 use sched_core::hash::stable_hash;
-use sched_core::ids::TaskRef;
+use sched_core::ids::{TaskId, TaskRef};
 use sched_core::jobs::{APP_LABEL, CallStage, FAILURE_JOB, JobStatus, Release, ReleaseId};
 use sched_core::limits::RELEASES_MAX;
 use sched_core::schedule::Schedule;
@@ -78,17 +80,26 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
             }
             outcome => outcome?,
         }
+        let (view, mut open) = (api.replica.view(), Vec::new());
         for (name, changes) in retirements {
-            let ends_schedule = changes.ends_schedule;
+            let unscheduled = changes.unscheduled;
             // An old job that has to stay, for example because another task needs it, must not keep the new release from working.
             if changes.propose(api, now).await.is_err() {
                 reply.dequeued.retain(|dequeued| *dequeued != name);
-            } else if ends_schedule {
-                let warning = format!("{name} is no longer in the code, so its schedule was removed");
-                // The reply reaches no worker if `complete_deployments` has made the call.
-                tracing::warn!(namespace = call.namespace, "{warning}");
-                reply.warnings.push(warning);
+            } else if let Some(task) = unscheduled {
+                let message = "is no longer in the code, so its schedule was removed.".to_owned();
+                reply.warnings.push(format!("{name} {message}"));
+                let advice =
+                    format!("deploy the job again, or run `schedcli dismiss {}`", removal_problem(&call, &name));
+                let report = Report::for_task(&view, task, Incident::Observed { message, advice }).or_stop();
+                open.push((removal_problem(&call, &name), report));
             }
+        }
+        let published = reply.created.iter().chain(&reply.updated).map(|name| removal_problem(&call, name));
+        let close = Vec::from_iter(published.filter(|id| Problem::read(&view, id).or_stop().is_some()));
+        if let Some(term) = api.leadership.term().filter(|_| !open.is_empty() || !close.is_empty()) {
+            let command = Command::Problems { open, close, review: Vec::new() };
+            term.try_propose(vec![command], "removed schedules not announced").await;
         }
         let mut held_back = api.held_back.lock();
         held_back.remove(&own);
@@ -98,6 +109,11 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
         }
         return Ok(reply);
     }
+}
+
+/// Returns the problem that says that a deployment has removed the schedule of a job.
+fn removal_problem(call: &ApplyAppRequest, job: &str) -> ProblemId {
+    ProblemId::new(ProblemKind::Missed, &call.namespace, job)
 }
 
 fn remember<T>(publications: &mut BTreeMap<ReleaseId, T>, release: ReleaseId, publication: T) {
@@ -157,6 +173,7 @@ fn check_and_label_jobs(call: &mut ApplyAppRequest) -> Result<(), Rejection> {
 
 /// A stored task whose name begins with the name of the application.
 struct StoredJob {
+    id: TaskId,
     task: task::Task,
     generation: u64,
     is_paused: bool,
@@ -179,6 +196,7 @@ impl StoredJob {
             let id = decode_record(Table::Names, &key, &value).or_stop();
             let status = state::read_task_status(view, id).or_stop()?;
             let stored = Self {
+                id,
                 task: state::task(view, id).or_stop()?,
                 generation: status.generation,
                 is_paused: status.pause.is_some(),
@@ -249,7 +267,8 @@ impl Plan {
         }
         for (name, old) in stored.into_iter().filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&call.app))
         {
-            plan.retire_if_forgotten(name, old);
+            let has_problem = Problem::read(&view, &removal_problem(call, &name)).or_stop().is_some();
+            plan.retire_if_forgotten(name, old, has_problem);
         }
         Ok(plan)
     }
@@ -304,7 +323,7 @@ impl Plan {
 
     /// Plans the changes for a job that the caller does not define. An application can have several kinds of workers that each know some of
     /// its jobs, so only a release that serves the job's queue can tell that the job has left the code.
-    fn retire_if_forgotten(&mut self, name: String, old: StoredJob) {
+    fn retire_if_forgotten(&mut self, name: String, old: StoredJob, has_problem: bool) {
         let remove = Vec::from_iter(old.job.releases.iter().map(|release| release.id));
         // The calls of the job for failures go to the queues of other jobs, so its own queue may have no worker.
         let is_served = is_failure_job(&name) || old.is_served_by(&self.workers[&self.own]);
@@ -315,15 +334,17 @@ impl Plan {
         if old.published.is_none() || is_known || !is_served {
             return;
         }
-        // Keep a job that an operator has paused or changed, so that a rollback finds it that way.
+        // Keep a job that an operator has paused or changed, so that a rollback finds it that way. Keep a periodic job until its problem is
+        // dismissed, because a new task would not know which occurrences have run, and a backfill would repeat them.
+        let is_periodic = old.task.spec.schedule != Schedule::Manual;
         let retires = old.job.count(&CallStage::ALL) == old.job.count(&CallStage::HISTORY)
-            && !old.is_paused
+            && !(old.is_paused || is_periodic || has_problem)
             && old.overrides() == PolicySpec::default();
         let (task, mut changes) = (task_ref(&old.task.spec), Changes::default());
-        changes.ends_schedule = old.task.spec.schedule != Schedule::Manual;
+        changes.unscheduled = is_periodic.then_some(old.id);
         if retires {
             self.reply.dequeued.push(name.clone());
-        } else if changes.ends_schedule {
+        } else if is_periodic {
             let mut spec =
                 TaskSpec { schedule: Schedule::Manual, bounds: Default::default(), zone: None, ..old.task.spec };
             spec.policy.unset("needs");
@@ -361,8 +382,8 @@ struct Changes {
     definitions: Vec<(Task, Option<u64>)>,
     /// `Publish` commands.
     publications: Vec<Command>,
-    /// Whether a periodic job stops running.
-    ends_schedule: bool,
+    /// A periodic job that stops running.
+    unscheduled: Option<TaskId>,
 }
 
 impl Changes {
