@@ -46,6 +46,8 @@ const DISAGREEMENT_MS_MAX: i64 = 10 * 60_000;
 const SLOW_MARGIN_MS: u64 = 30_000;
 /// An attempt whose duration varies is not slow before this time. Many jobs mostly exit at once, and sometimes work for minutes.
 const HANG_MS_MIN: u64 = 3_600_000;
+/// Replaces `HANG_MS_MIN` if a task has finished before and is due again, because the run then holds up its successors.
+const OVERDUE_HANG_MS_MIN: u64 = 10 * 60_000;
 /// Replaces `HANG_MS_MIN` until a task has finished once or is due again, because its first run may be a backup that takes all night.
 const FIRST_HANG_MS_MIN: u64 = 24 * HANG_MS_MIN;
 /// Number of records read from each large table in one round of checks.
@@ -303,7 +305,7 @@ fn inspect_run(
         (RunState::Running { .. }, Some(attempt)) if status.shared_queue().is_none() => {
             let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);
             let slowness = describe_slowness(ran_ms, &status.recent);
-            if slowness.is_none() && ran_ms <= HANG_MS_MIN {
+            if slowness.is_none() && ran_ms <= OVERDUE_HANG_MS_MIN {
                 return Ok(());
             }
             // The work of a call depends on its arguments, and that of an attempt with steps on the steps that are left. A prefetched attempt
@@ -362,11 +364,10 @@ fn describe_slowness(ran_ms: u64, recent: &RecentActivity) -> Option<String> {
 /// Returns the time after which the current attempt of a run counts as slow, if the run's duration varies. A time limit says how long the
 /// attempt may take. The task's limit counts even if it is newer than the attempt, so that it closes the problem of a daemon.
 fn hang_threshold_ms(run: &Run, status: &TaskStatus) -> u64 {
+    let is_due_again = run.call.is_none() && status.last_scheduled > Some(run.scheduled_at);
     let expected_ms = match status.recent.usual_ms {
-        Some(usual_ms) => HANG_MS_MIN.max(usual_ms.saturating_mul(2)),
-        None if run.call.is_some() || run.steps.is_some() || status.last_scheduled > Some(run.scheduled_at) => {
-            HANG_MS_MIN
-        }
+        Some(usual_ms) => usual_ms.saturating_mul(2).max(if is_due_again { OVERDUE_HANG_MS_MIN } else { HANG_MS_MIN }),
+        None if run.call.is_some() || run.steps.is_some() || is_due_again => HANG_MS_MIN,
         None => FIRST_HANG_MS_MIN,
     };
     let limit_ms = run.attempts.last().and_then(|attempt| attempt.time_limit_ms).max(status.policy.time_limit_ms);
@@ -477,5 +478,11 @@ mod tests {
                 assert_eq!(found.len(), expected, "task {task} after {minutes} minutes");
             }
         }
+
+        let mut status = state::read_task_status(&state.tables, TaskId(1)).unwrap().unwrap();
+        status.recent.usual_ms = Some(80);
+        assert_eq!(hang_threshold_ms(&read(1), &status), 3_600_000);
+        status.last_scheduled = Some(read(1).scheduled_at.plus_millis(60_000));
+        assert_eq!(hang_threshold_ms(&read(1), &status), 600_000, "it holds up the next run");
     }
 }
