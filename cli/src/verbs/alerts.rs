@@ -3,9 +3,9 @@
 use super::CommandContext;
 use crate::args::alerts::ChannelVerb;
 use crate::error::{CliError, REFUSED};
-use crate::input;
 use crate::table::Table;
 use crate::view::or_dash;
+use crate::{input, output};
 use sched_client::v1;
 use sched_core::limits::NOTIFY_URL_BYTES_MAX;
 
@@ -19,6 +19,9 @@ pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelV
             };
             let request = v1::SetChannelRequest { request: None, name, address, format: format.unwrap_or_default() };
             let channel = client.call(request).await?;
+            if !channel.is_default {
+                output::print_hint(&format!("to send all problems there: schedcli config set notify={}", channel.name));
+            }
             cluster.print_one(&channel, format_channels)
         }
         ChannelVerb::Test { name } => {

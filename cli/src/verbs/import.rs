@@ -91,7 +91,9 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
 /// Names the fields of a stored task that lose their values, because an operator may have set them since the last import.
 pub(super) fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported: &Document) {
     let lost = FieldDifference::between(&Document::from_spec(stored), imported).into_iter();
-    let lost = lost.filter(|one| !one.from.is_empty() && one.field != name::NAMESPACE);
+    // An operator unsets `like_cron` to be told of exit codes, so its return is a loss too.
+    let lost = lost
+        .filter(|one| (!one.from.is_empty() || one.field == name::ACTION_LIKE_CRON) && one.field != name::NAMESPACE);
     let fields = Vec::from_iter(lost.map(|one| one.field)).join(", ");
     if !fields.is_empty() {
         output::print_warning(&format!(

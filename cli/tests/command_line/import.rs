@@ -95,4 +95,6 @@ async fn second_import_names_the_settings_that_it_overwrites() {
     second.assert_stderr_contains("ann~nightly: the import overwrites or removes policy.time_limit;");
     let third = run_with_input(&cluster, &line, CRONTAB).await;
     assert!(!third.stderr.contains("overwrites"), "{third:?}");
+    run_ok(&cluster, "update ann~nightly --unset action.like_cron").await;
+    run_with_input(&cluster, &line, CRONTAB).await.assert_stderr_contains("action.like_cron");
 }
