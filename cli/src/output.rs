@@ -14,16 +14,7 @@ pub(crate) fn print_data<T: Serialize + ?Sized>(
     value: &T,
     table: impl FnOnce(&T) -> String,
 ) -> Result<(), CliError> {
-    print_text(&format_data(format, value, table)?)
-}
-
-/// Returns the text that [`print_data`] writes.
-pub(crate) fn format_data<T: Serialize + ?Sized>(
-    format: Format,
-    value: &T,
-    table: impl FnOnce(&T) -> String,
-) -> Result<String, CliError> {
-    Ok(match format {
+    print_text(&match format {
         // Escape control characters, so that text in the table cannot control the terminal.
         Format::Table | Format::Wide => escape_controls(&table(value)),
         Format::Json => {

@@ -241,9 +241,8 @@ pub(crate) struct RotateClusterKeyArgs {
 #[derive(Args, Debug)]
 #[command(
     after_help = "Lines are kept for 400 days. With -o json, each has the hash of the one before it in its part.\n\n\
-                  Examples:\n  \
-                  schedcli audit --since 2027-03-01T00:00:00Z --limit 0 -o json\n  \
-                  schedcli audit --follow"
+                  Example:\n  \
+                  schedcli audit --since 2027-03-01T00:00:00Z --limit 0 -o json"
 )]
 pub(crate) struct Audit {
     /// Only lines since this time; a duration means that long ago
@@ -252,9 +251,6 @@ pub(crate) struct Audit {
     #[command(flatten)]
     pub(crate) zone: TimeZoneArgs,
     /// Maximum number of lines; 0 means no limit
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = parse_integer::<u32>, conflicts_with = "follow")]
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = parse_integer::<u32>)]
     pub(crate) limit: u32,
-    /// Keep printing new lines as they are written
-    #[arg(long, short)]
-    pub(crate) follow: bool,
 }

@@ -48,7 +48,7 @@ fn valid_command_lines_are_accepted() {
         &["namespace", "set", "shop", "--actions", "http,worker", "--http", "public,10.0.0.0/8"],
         &["secret", "set", "db", "--hosts", "a.org,b.org"],
         &["cluster", "rotate-key", "--now", "-y"],
-        &["audit", "-f", "-o", "json"],
+        &["audit", "-o", "json"],
         &["ui", "--no-open", "--port", "8080"],
     ] {
         if let Err(error) = parse(line) {
@@ -98,7 +98,6 @@ fn invalid_command_lines_exit_with_usage_error() {
         &["namespace", "set", "shop"],
         &["secret", "set", "db", "the value"],
         &["cluster", "rotate-key", "--yes"],
-        &["audit", "--follow", "--limit", "3"],
     ] {
         let error = parse(line).expect_err(&format!("{line:?}"));
         assert_eq!(error.exit_code(), 2, "{line:?}");

@@ -1,7 +1,7 @@
 //! Formats logins, tokens, namespace rules, secrets, cluster keys and the audit log.
 
 use super::{format_key_values, or_dash};
-use crate::table::{Table, escape_line};
+use crate::table::Table;
 use sched_proto::show::Instant;
 use sched_proto::v1;
 use serde::Serialize;
@@ -184,10 +184,4 @@ fn audit_cells(line: &v1::AuditLine) -> [String; 5] {
 /// Lists lines of the audit log.
 pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
     Table::format(["AT", "WHO", "FROM", "CALL", "WHAT"], lines, audit_cells)
-}
-
-/// Formats audit lines without aligned columns, because `--follow` cannot know the width of later lines.
-pub(crate) fn audit_lines(lines: &[v1::AuditLine]) -> String {
-    let line = |line| escape_line(&audit_cells(line).join("  ")).trim_end().to_owned() + "\n";
-    lines.iter().map(line).collect()
 }

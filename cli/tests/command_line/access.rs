@@ -1,6 +1,6 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
-use crate::fixture::{Fixture, audit_lines, full_cluster, full_status, set_confirmed_nodes};
+use crate::fixture::{Fixture, full_cluster, full_status, set_confirmed_nodes};
 use crate::support::{
     Endpoints, User, assert_fails, command, run, run_json, run_ok, run_to_completion, run_with_input, start_node,
 };
@@ -250,7 +250,7 @@ async fn trust_rotate_now_requires_confirmation() {
 }
 
 #[tokio::test]
-async fn the_audit_log_is_read_in_order_and_followed() {
+async fn the_audit_log_is_read_in_order() {
     let cluster = full_cluster().await;
     let since = "audit --since 2027-01-01T00:00:00Z";
     let json = run_json(&cluster, &format!("{since} -o json")).await;
@@ -259,27 +259,6 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     let first = run(&cluster, &format!("{since} --limit 1")).await;
     first.assert_stderr_contains("more: --since 2027-01-15T08:00:00.005Z");
     assert!(first.stdout.contains("CreateToken") && !first.stdout.contains("Submit"), "{first:?}");
-
-    // New lines come until something ends it.
-    let follow = format!("{since} --follow -o json");
-    let following = run(&cluster, &follow);
-    let changing = async {
-        // The first lines were read, and it waits.
-        cluster.wait_for_calls(Call::Audit, 20).await;
-        let new = v1::AuditLine { number: 7, call: "Start".into(), ..audit_lines()[1].clone() };
-        cluster.set_audit([audit_lines(), vec![new]].concat());
-        let seen = cluster.received_calls().len();
-        while cluster.received_calls().len() < seen + 20 {
-            tokio::task::yield_now().await;
-        }
-        let gone = failure(v1::FailureKind::Denied, "\"ann\" cannot read the audit log");
-        cluster.inject_call_fault(Call::Audit, Fault::Refuse(gone));
-    };
-    let (ran, ()) = tokio::join!(following, changing);
-    assert_eq!(ran.code, 1, "{ran:?}");
-    let lines = ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("one line each"));
-    let calls: Vec<Value> = lines.map(|line| line["call"].clone()).collect();
-    assert_eq!(calls, ["CreateToken", "Submit", "Shutdown", "Start"]);
 }
 
 #[tokio::test]
