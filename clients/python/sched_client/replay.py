@@ -136,7 +136,7 @@ class Replay:
         """Returns the step if it was closed before this attempt."""
 
     def write(self, body: dict[str, Any], calls: Sequence[Call[Any]] = ()) -> Any:
-        """Returns the stored step, or ends the attempt if it is open. Without a cluster, there is one try, and time is skipped."""
+        """Returns the step as it is stored. Without a cluster, each step closes at once: there is one try, and time is skipped."""
         if "timeout" in body:
             if body["name"] not in self._answers:
                 return {"state": "timed_out"}
@@ -169,9 +169,7 @@ class ClusterReplay(Replay):
         return step
 
     def write(self, body: dict[str, Any], calls: object = ()) -> Any:
-        if (step := self._request("POST", body | {"attempt": self.context.attempt}))["state"] == "open":
-            self.end(Suspension(0, f"awaits step {body['name']!r}"))
-        return step
+        return self._request("POST", body | {"attempt": self.context.attempt})
 
     def _request(self, method: str, body: object = None) -> Any:
         """Repeats a request for as long as the attempt lasts, so that an outage uses no try."""

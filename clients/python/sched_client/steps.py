@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast, get_type_hints
 from .context import Snooze, StepFailed, StepTimeout, cause_of, current, describe_error, unwrap_decision
 from .encoding import Duration, check_size, codec_of, format_delay, to_json
 from .job import Call, P, offload
-from .replay import KEY, Replay
+from .replay import KEY, Replay, Suspension
 
 T = TypeVar("T")
 
@@ -161,7 +161,12 @@ class _Step:
         self.replay.context.try_number = 1
 
     def open(self, **body: Any) -> None:
-        self.stored = self.replay.find(self.name, self.kind) or self.replay.write({"name": self.name, **body})
+        self.keep_or_suspend(self.replay.find(self.name, self.kind) or self.replay.write({"name": self.name, **body}))
+
+    def keep_or_suspend(self, step: Any) -> None:
+        if step["state"] == "open":
+            self.replay.end(Suspension(0, f"awaits step {self.name!r}"))
+        self.stored = step
 
     def read(self) -> Any:
         if self.stored["state"] == "failed":
@@ -184,7 +189,7 @@ class _Step:
 
         if not all(isinstance(call, Call) for call in calls):
             raise TypeError("expected calls from job.prepare()")
-        self.stored = self.replay.find(self.name, self.kind) or (calls[0].job.app._send(calls, write) if calls else write([]))
+        self.keep_or_suspend(self.replay.find(self.name, self.kind) or (calls[0].job.app._send(calls, write) if calls else write([])))
         if len(subtasks := self.stored.get("subtasks", ())) != len(calls):
             raise ValueError(f"it had {len(subtasks)} calls, and now has {len(calls)}")
         errors = [None if one["state"] == "finished" else one["error"] or "failed" for one in subtasks]
