@@ -166,9 +166,9 @@ def test_a_replaced_process_that_cannot_import_is_tried_again(tmp_path: Path) ->
 def test_the_default_is_a_process_for_each_allowed_processor() -> None:
     code = (
         "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))}); import sched_client.__main__ as m; "
-        "m.work, m.asyncio.run = print, id; m.parse_command_line()()"
+        "print(m.parse_command_line().processes)"
     )
-    assert b"processes=1," in subprocess.check_output([sys.executable, "-c", code, "worker", "jobs:app"])
+    assert subprocess.check_output([sys.executable, "-c", code, "worker", "jobs:app"]) == b"1\n"
 
 
 def test_sigterm_to_all_processes_lets_jobs_finish(tmp_path: Path) -> None:
