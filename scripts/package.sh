@@ -6,7 +6,7 @@
 #                               `sbom` lists the crates in each program, in CycloneDX format
 #   TARGET_DIR=target/release   folder of the programs (`make package` builds them)
 #   OUT=target/packages         folder for the results
-#   VERSION=0.1.0-1             version of the Debian package, by default that of the workspace
+#   VERSION=0.2.0-1             version of the Debian package, by default that of the workspace
 #   FAST=1                      does not compress, for tests
 set -euo pipefail
 umask 022

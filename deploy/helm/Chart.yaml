@@ -2,6 +2,6 @@ apiVersion: v2
 name: sched
 description: A replicated task scheduler. It runs commands, HTTP requests, mails and work for your own programs.
 type: application
-version: 0.1.0
-appVersion: "0.1.0"
+version: 0.2.0
+appVersion: "0.2.0"
 kubeVersion: ">=1.29.0-0"

@@ -83,9 +83,9 @@ import_image() {
     for program in "$programs"/{schednode,schedworker,schedcli,sched-supervise-?}; do
         strip -o "$root/usr/local/bin/${program##*/}" "$program"
     done
-    "$lab" image sched:0.1.0 "$root" '{"User": "7400:7400", "WorkingDir": "/var/lib/sched", "Entrypoint": ["/usr/local/bin/schednode"],
+    "$lab" image sched:0.2.0 "$root" '{"User": "7400:7400", "WorkingDir": "/var/lib/sched", "Entrypoint": ["/usr/local/bin/schednode"],
         "Cmd": ["run"], "Env": ["PATH=/usr/local/bin:/usr/bin:/bin", "SCHED_DATA_DIR=/var/lib/sched"]}'
-    for tag in 0.1.1 latest; do ctr images tag docker.io/library/sched:{0.1.0,$tag} >/dev/null; done
+    for tag in 0.2.1 latest; do ctr images tag docker.io/library/sched:{0.2.0,$tag} >/dev/null; done
     rm -rf "$root"
 }
 

@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 lab=tests/systemd/lab.sh
 # Two packages with the same programs.
-VERSIONS=(0.1.0-1 0.1.0-2)
+VERSIONS=(0.2.0-1 0.2.0-2)
 wanted=("$@") passed=0 failed=0 not_run=0
 
 cannot_run() {

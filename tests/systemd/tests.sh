@@ -54,7 +54,7 @@ reset() {
 # Installs the first package, with its own settings. 
 install_package() {
     reset
-    is 0.1.0-1/installed dpkg-query --show --showformat '${Version}/${db:Status-Status}' sched 2>/dev/null || dpkg -i sched_*.deb >/dev/null
+    is 0.2.0-1/installed dpkg-query --show --showformat '${Version}/${db:Status-Status}' sched 2>/dev/null || dpkg -i sched_*.deb >/dev/null
     [ -d settings ] || cp -a /etc/sched settings
     rm -r /etc/sched
     cp -a settings /etc/sched
