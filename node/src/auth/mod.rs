@@ -24,7 +24,8 @@ mod usage;
 
 use crate::keys::Keys;
 use crate::shared::{SharedNodeState, StopOnFault};
-use crate::{state, status};
+use crate::state;
+use crate::status::{self, ApiError};
 use axum::Router;
 use axum::extract::State;
 use axum::http::request::Parts;
@@ -41,9 +42,10 @@ use rate_limit::RateLimiter;
 use sched_core::Rejection;
 use sched_core::access::{Access, AccessToken, Principal};
 use sched_core::call::Call;
-use sched_core::tables::View;
+use sched_core::tables::{SchedulerMetadata, View};
 use sched_core::task::trace::TraceContext;
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, CLIENT_ORIGIN_KEY, FORWARDED_FOR, TRACEPARENT};
+use sched_proto::v1::FailureKind;
 use sched_trust::{SecretHash, Token};
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -168,9 +170,8 @@ struct Identity {
 ///
 /// # Errors
 /// Fails if the token is malformed, unknown, revoked or expired.
-pub(crate) fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Access, Status> {
-    let known = parse_bearer(bearer).and_then(|token| identify(&shared.replica.shared_view(), &shared.keys, &token));
-    known.map(|known| known.access).map_err(|refusal| status::from_reject(&refusal))
+pub(crate) async fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Access, ApiError> {
+    Ok(identify_retrying_after_catch_up(shared, &parse_bearer(bearer)?, false).await?.access)
 }
 
 /// Authenticates a request to the HTTP API or the dashboard before its body is read, and returns the caller's rights. `calls` lists the
@@ -182,20 +183,16 @@ pub(crate) fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Acc
 /// its rate limit.
 pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
-    let sender = RequestSender {
-        address: connection.and_then(|connection| connection.address()),
-        is_forwarded: false,
-        is_member: false,
-    };
+    let address = connection.and_then(|connection| connection.address());
     let known = async {
         let token = bearer_token(&request.headers)?;
-        identify_retrying_after_catch_up(&auth.shared, &token, &sender).await
+        identify_retrying_after_catch_up(&auth.shared, &token, false).await
     };
-    let refused = |principal, call: Option<&Call>, refusal| {
-        if let Some(call) = call {
-            auth.usage().record_refusal(principal, sender.address, *call);
+    let refused = |principal, call: Option<&Call>, ApiError(status)| {
+        if let Some(call) = call.filter(|_| is_refusal(&status)) {
+            auth.usage().record_refusal(principal, address, *call);
         }
-        status::from_reject(&refusal)
+        status
     };
     let Identity { access, token } = known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
     if request.method == Method::GET || calls.is_empty() {
@@ -203,7 +200,7 @@ pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, cal
     }
     for call in calls {
         let allowed = access.check_call(*call, None);
-        allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal))?;
+        allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal.into()))?;
     }
     if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
         let counted = auth.requests.lock().try_acquire(id, most, auth.shared.clock.since_boot());
@@ -367,20 +364,23 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
             let response = next(request).await;
             (Some(principal), Status::from_header_map(response.headers()), response)
         }
-        Err((principal, refusal)) => {
-            let status = status::from_reject(&refusal);
+        Err((principal, ApiError(status))) => {
             let response = refusal_response(&status, is_grpc);
             (principal, Some(status), response)
         }
     };
     // Check the final status, because an authenticated call can still be rejected later, by a namespace check or by `apply`.
-    let is_refused =
-        status.is_some_and(|status| matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated));
+    let is_refused = status.as_ref().is_some_and(is_refusal);
     // Skip forwarded calls, because the node that first received the call records the rejection.
     if is_refused && !sender.is_forwarded {
         auth.usage().record_refusal(principal, sender.address, call);
     }
     response
+}
+
+/// Whether a call has failed because of its token.
+fn is_refusal(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
 }
 
 /// Where a request comes from.
@@ -422,13 +422,13 @@ async fn admit(
     headers: &HeaderMap,
     call: Call,
     sender: &RequestSender,
-) -> Result<Caller, (Option<Principal>, Rejection)> {
-    let nobody = |refusal| (None, refusal);
-    let token = bearer_token(headers).map_err(nobody)?;
-    let Identity { access, token } =
-        identify_retrying_after_catch_up(&auth.shared, &token, sender).await.map_err(nobody)?;
+) -> Result<Caller, (Option<Principal>, ApiError)> {
+    let token = bearer_token(headers).map_err(|refusal| (None, refusal.into()))?;
+    let Identity { access, token } = identify_retrying_after_catch_up(&auth.shared, &token, sender.is_member)
+        .await
+        .map_err(|error| (None, error))?;
     let principal = access.principal;
-    let refused = |refusal| (Some(principal), refusal);
+    let refused = |refusal: Rejection| (Some(principal), refusal.into());
     access.check_call(call, None).map_err(refused)?;
     if let (Principal::Token(id), Some(token)) = (principal, token) {
         auth.usage().record_token_use(id, &token, auth.shared.clock.now());
@@ -451,21 +451,25 @@ async fn admit(
 async fn identify_retrying_after_catch_up(
     shared: &SharedNodeState,
     token: &Token,
-    sender: &RequestSender,
-) -> Result<Identity, Rejection> {
+    is_member: bool,
+) -> Result<Identity, ApiError> {
     let look = || identify(&shared.replica.shared_view(), &shared.keys, token);
     let first = look();
-    if first.is_err() && token.is_admin() && sender.is_member {
+    if first.is_err() && token.is_admin() && is_member {
         let access = cluster_key_access(&shared.replica.shared_view())?;
         return Ok(Identity { access, token: None });
     }
     if first.is_ok() || shared.is_leading() {
-        return first;
+        return Ok(first?);
     }
-    // Try to catch up with the leader. If that fails because there is no quorum, check the token against this node's tables as they are.
     // The future is boxed so that it does not enlarge the enclosing future, which every call creates.
-    let _ = Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier())).await;
-    look()
+    let is_current = matches!(Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier())).await, Ok(Ok(_)));
+    // Tokens are numbered in order. A node that is behind can still judge the tokens that it has seen, but a newer token may be valid.
+    if !is_current && token.id > SchedulerMetadata::read(&shared.replica.shared_view()).or_stop().last_access_token {
+        let problem = "this node does not know the token yet, and reaches no quorum to ask";
+        return Err(status::failure(FailureKind::NoQuorum, problem).into());
+    }
+    Ok(look()?)
 }
 
 /// Returns the reply to a rejected request, over gRPC or plain HTTP.
@@ -477,6 +481,7 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::NOT_FOUND,
     };
     let text = format!("{}\n", status.message());

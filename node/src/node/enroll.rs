@@ -43,7 +43,7 @@ impl KeyHolder for EnrollmentService {
     async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
         let shared = self.shared.get().and_then(Weak::upgrade);
         let shared = shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
-        let access = authenticate(&shared, token)?;
+        let access = authenticate(&shared, token).await?;
         // A joining node gets the same request key on every try, so it can safely retry if a reply was lost. `apply` decides whether the
         // token allows joining.
         let request = RequestKey::Caller { namespace: String::new(), key: format!("enter {} {}", node.node, node.key) };

@@ -40,6 +40,39 @@ fn revoked_token_submits_nothing_while_leaders_are_killed() {
     });
 }
 
+/// Workers give up when their token is refused, but try another node when one is unavailable.
+#[test]
+fn node_that_cannot_catch_up_does_not_call_a_newer_token_revoked() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let revoked = token(cluster, "viewer", |_| {}).await?;
+        revoke_through_any_node(cluster, &revoked).await?;
+        let behind = cluster.follower().await?;
+        let ask = async |cluster: &Cluster, token: &Token| {
+            let mut api = SchedulerClient::new(cluster.nodes[behind].dial(token)?);
+            api.status(v1::StatusRequest::default()).await.err().context("the token is accepted")
+        };
+        eventually("the follower knows of the revocation", EVENT_TIMEOUT, async || {
+            ensure!(ask(cluster, &revoked).await?.code() == Code::Unauthenticated);
+            Ok(())
+        })
+        .await?;
+        cluster.sigterm(behind).await?;
+        let valid = token(cluster, "submitter", |_| {}).await?;
+        for other in (0..3).filter(|index| *index != behind) {
+            cluster.kill9(other).await?;
+        }
+        cluster.start(behind)?;
+        eventually("the node refuses the revoked token without a quorum", EVENT_TIMEOUT, async || {
+            ensure!(ask(cluster, &revoked).await?.code() == Code::Unauthenticated);
+            Ok(())
+        })
+        .await?;
+        let status = ask(cluster, &valid).await?;
+        ensure!(status.code() == Code::Unavailable && status.message().contains("no quorum"), "{status}");
+        Ok(())
+    });
+}
+
 /// Revokes a token under load and kills the leader. Returns the number of accepted tasks.
 async fn revoke_during_leader_kill(cluster: &mut Cluster) -> Result<usize> {
     let token = token(cluster, "submitter", |_| {}).await?;
