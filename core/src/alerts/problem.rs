@@ -107,6 +107,11 @@ impl ProblemId {
         Self::new(kind, &status.namespace, subject)
     }
 
+    /// Returns the id of the problem for a job that has lost its schedule. `job` is its name.
+    pub fn for_lost_schedule(namespace: &str, job: &str) -> Self {
+        Self::new(ProblemKind::Missed, namespace, job)
+    }
+
     /// Returns the id of the problem for a job's calls that have failed with the same [cause](crate::jobs::calls::FailureCause).
     pub fn for_cause(namespace: &str, task: TaskId, cause: u32) -> Self {
         Self::new(ProblemKind::Failing, namespace, format!("{task}-{cause:08x}"))

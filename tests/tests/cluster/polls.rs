@@ -294,6 +294,27 @@ fn job_changes_once_all_workers_that_know_it_agree() {
 }
 
 #[test]
+fn job_that_loses_its_schedule_has_a_problem_until_the_schedule_is_back_or_the_job_is_gone() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let scheduled = json!([periodic("shop.a", "@daily")]);
+        let manual = json!([{"name": "shop.a", "schedule": {"manual": true}, "action": {"queue": "periodic"}}]);
+        let has_problem = async || anyhow::Ok(cluster.cli_ok(&["status"]).await?.contains("missed:shop.a"));
+        for (version, tasks, expected) in [("1", &scheduled, false), ("2", &manual, true), ("1", &scheduled, false)] {
+            put_app(node, version, tasks).await?.json()?;
+            ensure!(has_problem().await? == expected, "version {version}");
+        }
+        cluster.cli_ok(&["backfill", "shop.a", "--from", "2026-01-01T00:00Z", "--to", "2026-01-02T12:00Z"]).await?;
+        ensure!(cluster.count(&["runs", "shop.a"]).await? > 0, "the gap can be filled after the rollback");
+        put_app(node, "2", &manual).await?.json()?;
+        ensure!(has_problem().await?);
+        cluster.cli_ok(&["dequeue", "shop.a", "--yes"]).await?;
+        ensure!(!has_problem().await?, "a job that is gone has no problem");
+        Ok(())
+    });
+}
+
+#[test]
 fn resume_retry_and_run_get_the_new_options_as_soon_as_the_old_worker_has_left() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];

@@ -162,7 +162,26 @@ impl ApplyContext<'_> {
                 self.close_problem(&ProblemId::new(kind, &status.namespace, task), Incident::TaskRemoved)?;
             }
         }
-        Ok(())
+        self.report_job_schedule(task, status, Incident::TaskRemoved)
+    }
+
+    /// Opens the problem for a job's lost schedule if `incident` is [`Incident::Unscheduled`], and otherwise closes it with `incident`.
+    /// Other tasks have no such problem, because no deployment can remove their schedule by accident.
+    pub(crate) fn report_job_schedule(
+        &mut self,
+        task: TaskId,
+        status: &TaskStatus,
+        incident: Incident,
+    ) -> Result<(), StorageFault> {
+        if status.job.is_none() {
+            return Ok(());
+        }
+        let report = Report::for_task(&self.staged, task, incident)?;
+        let id = ProblemId::for_lost_schedule(&status.namespace, report.name.as_deref().unwrap_or_default());
+        match report.incident {
+            Incident::Unscheduled => self.open_problem(id, |_| report),
+            ending => self.close_problem(&id, ending),
+        }
     }
 
     fn open_task_problem(

@@ -2,6 +2,7 @@
 //! and the task generation on which it is based.
 
 use super::submit::{queue_task, task_reply};
+use crate::alerts::report::Incident;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -72,6 +73,9 @@ pub(crate) fn reschedule(
     if status.kind != ScheduleKind::Periodic && schedule.is_periodic() {
         // Reset the counter, so that runs from before the task became recurring do not use up the schedule's `count` limit.
         status.occurrences = 0;
+        ctx.report_job_schedule(id, status, Incident::RunsAgain)?;
+    } else if status.kind == ScheduleKind::Periodic && *schedule == Schedule::Manual {
+        ctx.report_job_schedule(id, status, Incident::Unscheduled)?;
     }
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;

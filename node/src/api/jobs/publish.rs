@@ -16,11 +16,10 @@ use crate::state;
 use crate::status::ApiError;
 use prost::Message;
 use sched_core::access::Access;
-use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::alerts::report::{Incident, Report};
+use sched_core::alerts::problem::{Problem, ProblemId};
 use sched_core::call::Call;
 use sched_core::hash::stable_hash;
-use sched_core::ids::{TaskId, TaskRef};
+use sched_core::ids::TaskRef;
 use sched_core::jobs::{APP_LABEL, CallStage, FAILURE_JOB, JobStatus, Release, ReleaseId};
 use sched_core::limits::RELEASES_MAX;
 use sched_core::schedule::Schedule;
@@ -80,26 +79,14 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
             }
             outcome => outcome?,
         }
-        let (view, mut open) = (api.replica.view(), Vec::new());
         for (name, changes) in retirements {
-            let unscheduled = changes.unscheduled;
+            let loses_schedule = !changes.definitions.is_empty();
             // An old job that has to stay, for example because another task needs it, must not keep the new release from working.
             if changes.propose(api, now).await.is_err() {
                 reply.dequeued.retain(|dequeued| *dequeued != name);
-            } else if let Some(task) = unscheduled {
-                let message = "is no longer in the code, so its schedule was removed.".to_owned();
-                reply.warnings.push(format!("{name} {message}"));
-                let advice =
-                    format!("deploy the job again, or run `schedcli dismiss {}`", removal_problem(&call, &name));
-                let report = Report::for_task(&view, task, Incident::Observed { message, advice }).or_stop();
-                open.push((removal_problem(&call, &name), report));
+            } else if loses_schedule {
+                reply.warnings.push(format!("{name} is no longer in the code, so its schedule was removed."));
             }
-        }
-        let published = reply.created.iter().chain(&reply.updated).map(|name| removal_problem(&call, name));
-        let close = Vec::from_iter(published.filter(|id| Problem::read(&view, id).or_stop().is_some()));
-        if let Some(term) = api.leadership.term().filter(|_| !open.is_empty() || !close.is_empty()) {
-            let command = Command::Problems { open, close, review: Vec::new() };
-            term.try_propose(vec![command], "removed schedules not announced").await;
         }
         let mut held_back = api.held_back.lock();
         held_back.remove(&own);
@@ -109,11 +96,6 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
         }
         return Ok(reply);
     }
-}
-
-/// Returns the problem that says that a deployment has removed the schedule of a job.
-fn removal_problem(call: &ApplyAppRequest, job: &str) -> ProblemId {
-    ProblemId::new(ProblemKind::Missed, &call.namespace, job)
 }
 
 fn remember<T>(publications: &mut BTreeMap<ReleaseId, T>, release: ReleaseId, publication: T) {
@@ -173,7 +155,6 @@ fn check_and_label_jobs(call: &mut ApplyAppRequest) -> Result<(), Rejection> {
 
 /// A stored task whose name begins with the name of the application.
 struct StoredJob {
-    id: TaskId,
     task: task::Task,
     generation: u64,
     is_paused: bool,
@@ -196,7 +177,6 @@ impl StoredJob {
             let id = decode_record(Table::Names, &key, &value).or_stop();
             let status = state::read_task_status(view, id).or_stop()?;
             let stored = Self {
-                id,
                 task: state::task(view, id).or_stop()?,
                 generation: status.generation,
                 is_paused: status.pause.is_some(),
@@ -267,7 +247,8 @@ impl Plan {
         }
         for (name, old) in stored.into_iter().filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&call.app))
         {
-            let has_problem = Problem::read(&view, &removal_problem(call, &name)).or_stop().is_some();
+            let has_problem =
+                Problem::read(&view, &ProblemId::for_lost_schedule(&call.namespace, &name)).or_stop().is_some();
             plan.retire_if_forgotten(name, old, has_problem);
         }
         Ok(plan)
@@ -341,7 +322,6 @@ impl Plan {
             && !(old.is_paused || is_periodic || has_problem)
             && old.overrides() == PolicySpec::default();
         let (task, mut changes) = (task_ref(&old.task.spec), Changes::default());
-        changes.unscheduled = is_periodic.then_some(old.id);
         if retires {
             self.reply.dequeued.push(name.clone());
         } else if is_periodic {
@@ -382,8 +362,6 @@ struct Changes {
     definitions: Vec<(Task, Option<u64>)>,
     /// `Publish` commands.
     publications: Vec<Command>,
-    /// A periodic job that stops running.
-    unscheduled: Option<TaskId>,
 }
 
 impl Changes {
