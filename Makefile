@@ -83,7 +83,8 @@ soak: setup ## run a cluster under kills and frequent snapshots, and report what
 	target/$(PROFILE)/soak --minutes "$${MINUTES:-100}"
 
 mixed: build ## run nodes of the last release and of this checkout in one cluster
-	@PROFILE=dev scripts/mixed.sh
+	@scripts/setup.sh client
+	PROFILE=dev scripts/mixed.sh
 
 package: setup ## build a Debian package, an archive, a container image, wheels and an npm archive, in target/packages
 	@scripts/setup.sh package client

@@ -1,7 +1,9 @@
-//! A rolling upgrade from the last release, which `scripts/mixed.sh` builds: old and new nodes serve together, and one can go back to the old
-//! release until the cluster is upgraded.
+//! A rolling upgrade from the last release, which `scripts/mixed.sh` builds: old and new nodes serve together, and all can go back to the old
+//! release until the cluster is upgraded. Tasks and the jobs of both libraries run meanwhile. Nothing is lost, and no alarm is sent.
 
 use anyhow::{Context, Result, ensure};
+use sched_tests::hook::{Hook, Notification};
+use sched_tests::load::applications::Applications;
 use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::wait::eventually;
 use sched_tests::{Cluster, Plan, Recorder, binaries, scenario};
@@ -85,19 +87,21 @@ fn nodes_of_two_releases_serve_together() {
     // The shell gets the new program as its first argument, and runs the old one instead.
     let old = ["sh", "-c", &format!("shift; exec '{release}/schednode' \"$@\""), "sh"].map(str::to_owned).to_vec();
     let plan = Plan::nodes(3).not_started();
-    scenario(plan, Duration::from_secs(300), async |cluster| {
+    scenario(plan, Duration::from_secs(600), async |cluster| {
         for node in 0..3 {
             cluster.nodes[node].set_prefix(old.clone());
             cluster.start(node)?;
         }
         cluster.wait_until_ready().await?;
+        let hook = Hook::start_as_default(cluster).await?;
+        let applications = Applications::start(cluster, 1, false).await?;
         let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "")?;
         recorder.wait_for_starts("10", 1, EVENT_TIMEOUT).await?;
 
         let (new, old): (&[String], &[String]) = (&[], &old);
-        let steps = [(0, new), (1, new), (1, old), (1, new), (2, new)];
-        for (step, (node, prefix)) in steps.into_iter().enumerate() {
+        let steps = [new, old, new].into_iter().flat_map(|prefix| (0..3).map(move |node| (node, prefix)));
+        for (step, (node, prefix)) in steps.enumerate() {
             restart(cluster, node, prefix).await?;
             serve_both_clients(cluster, node, &release, &format!("step{step}")).await?;
             // The others could hide a node that cannot follow.
@@ -114,6 +118,11 @@ fn nodes_of_two_releases_serve_together() {
             let times = starts.len();
             ensure!(times == 1, "task {number} started {times} times: {starts:?}");
         }
+        let violations = applications.finish().await?;
+        ensure!(violations.is_empty(), "{violations:#?}");
+        let announced = Vec::from_iter(hook.received().iter().flat_map(Notification::problems));
+        ensure!(!announced.is_empty(), "the failures that this test causes reach the channel");
+        ensure!(!announced.iter().any(|problem| problem.contains(" cluster:")), "alarms: {announced:?}");
         wait_for_equal_hashes(cluster).await?;
         for node in 0..3 {
             cluster.sigterm(node).await?;

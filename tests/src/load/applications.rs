@@ -7,14 +7,15 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
 /// The running load. If it is dropped, its input closes, and it kills its workers and exits.
-pub(crate) struct Applications(Child);
+#[derive(Debug)]
+pub struct Applications(Child);
 
 impl Applications {
     /// Starts the load, with the addresses of all nodes, spare ones included.
     ///
     /// # Errors
     /// The cluster creates no token, or Python is not set up.
-    pub(crate) async fn start(cluster: &Cluster, seed: u64, deletes_calls: bool) -> Result<Self> {
+    pub async fn start(cluster: &Cluster, seed: u64, deletes_calls: bool) -> Result<Self> {
         let token = cluster.cli_ok(&["token", "create", "jobs", "--role", "app", "--program"]).await?;
         let child = Command::new(binaries::repository().join(".tools/python/bin/python"))
             .arg(binaries::repository().join("clients/conformance/chaos_load.py"))
@@ -33,7 +34,7 @@ impl Applications {
     ///
     /// # Errors
     /// Its output cannot be read.
-    pub(crate) async fn finish(mut self) -> Result<Vec<String>> {
+    pub async fn finish(mut self) -> Result<Vec<String>> {
         // If the load has died, its exit status says more than this error.
         let _ = self.0.stdin.take().context("its input")?.write_all(b"\n").await;
         let output = self.0.wait_with_output().await?;

@@ -1,6 +1,6 @@
 //! Load generators and their cost, used by `load`, `bench` and tests.
 
-pub(crate) mod applications;
+pub mod applications;
 mod enqueue;
 pub mod feed;
 pub mod figures;
