@@ -91,7 +91,8 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
 /// Names the fields of a stored task that lose their values, because an operator may have set them since the last import.
 pub(super) fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported: &Document) {
     let lost = FieldDifference::between(&Document::from_spec(stored), imported).into_iter();
-    // An operator unsets `like_cron` to be told of exit codes, so its return is a loss too.
+    // A field without a stored value loses nothing, except `like_cron`. An operator removes that flag so that every non-zero exit code
+    // fails the run. The import sets it again, which hides failures without output.
     let lost = lost
         .filter(|one| (!one.from.is_empty() || one.field == name::ACTION_LIKE_CRON) && one.field != name::NAMESPACE);
     let fields = Vec::from_iter(lost.map(|one| one.field)).join(", ");
