@@ -197,6 +197,11 @@ impl Job {
                 words => words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" "),
             };
             self.action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
+            if command.like_cron && (text.contains("2>") || text.contains("&>")) {
+                self.report_difference(
+                    "redirects errors, so it can fail unnoticed; fix: schedcli update TASK --unset action.like_cron",
+                );
+            }
         }
         let action = match action.check_and_encode() {
             Ok(action) => action,

@@ -98,3 +98,13 @@ async fn second_import_names_the_settings_that_it_overwrites() {
     run_ok(&cluster, "update ann~nightly --unset action.like_cron").await;
     run_with_input(&cluster, &line, CRONTAB).await.assert_stderr_contains("action.like_cron");
 }
+
+#[tokio::test]
+async fn plan_marks_jobs_that_redirect_their_errors() {
+    for (job, is_marked) in
+        [("a >> log 2>&1", true), ("a 2>/dev/null", true), ("a &>log", true), ("a >/dev/null", false), ("a", false)]
+    {
+        let plan = import("--user ann", format!("@daily {job}\n").as_bytes()).await.expect_success();
+        assert_eq!(plan.contains("--unset action.like_cron"), is_marked, "{plan}");
+    }
+}
