@@ -3,7 +3,9 @@
 
 use super::export::belongs_to_application;
 use super::order::{prerequisites, sort_upstream_first};
-use super::{CommandContext, TaskOrRun, current_folder, document_context, runs, tasks, to_submission, warnings};
+use super::{
+    CommandContext, TaskOrRun, confirm, current_folder, document_context, runs, tasks, to_submission, warnings,
+};
 use crate::args::{Enqueue, PruneSelector};
 use crate::error::{CliError, REFUSED};
 use crate::view::time::now;
@@ -18,6 +20,7 @@ use sched_document::view::AppliedTaskView;
 use sched_document::{Context, Document};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
 use std::path::Path;
 
 /// Maximum size of a task file, in bytes. This is enough for hundreds of thousands of tasks.
@@ -42,6 +45,8 @@ pub(super) struct ApplyOptions {
     pub(super) spared: BTreeSet<String>,
     /// `--prune` also keeps the tasks whose names begin with one of these prefixes.
     pub(super) spared_prefixes: BTreeSet<String>,
+    /// Whether `--prune` keeps paused tasks. The files of an import do not record a pause, so such a task would come back active.
+    pub(super) spares_paused: bool,
     pub(super) wait: bool,
 }
 
@@ -84,11 +89,19 @@ pub(super) async fn apply_documents(
                 args.spared.contains(name) || args.spared_prefixes.iter().any(|prefix| name.starts_with(prefix))
             };
             pruned.retain(|task| !task.name.as_ref().is_some_and(is_spared));
+            for task in pruned.extract_if(.., |task| args.spares_paused && task.paused) {
+                output::print_warning(&format!("{} is paused, so --prune keeps it", task.name()));
+            }
         } else {
             output::print_message("schedcli: nothing is dequeued, because tasks of the file were refused");
         }
     }
     if !args.dry_run {
+        // A person may have forgotten a file. In a script, `--prune` itself is the consent.
+        if !pruned.is_empty() && std::io::stdin().is_terminal() {
+            let names = Vec::from_iter(pruned.iter().map(v1::TaskReply::name)).join(", ");
+            confirm(&output::escape_controls(&format!("Dequeue {names}?")), "applied; nothing was dequeued")?;
+        }
         // Dequeue the newest tasks first, so that downstream tasks go before their upstream tasks. This avoids warnings about downstream
         // tasks that are being pruned anyway.
         for handle in pruned.iter().rev() {

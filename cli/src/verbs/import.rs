@@ -83,6 +83,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
             .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
             .collect(),
         prune: args.prune.then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), value_name(args.system))),
+        spares_paused: true,
         wait: false,
     };
     apply::apply_documents(cluster, &super::current_folder()?, "import".to_owned(), &documents, &changes).await

@@ -1,8 +1,8 @@
 //! `import` and `next --from`: the plan, the documents, and what is refused.
 
 use crate::support::{
-    assert_contains_all, assert_fails_without_cluster, command, run_at, run_ok, run_to_completion, run_with_input,
-    run_without_cluster, start_node,
+    Endpoints as _, assert_contains_all, assert_fails_without_cluster, command, run_at, run_ok, run_to_completion,
+    run_with_input, run_without_cluster, start_node,
 };
 
 const CRONTAB: &[u8] =
@@ -106,5 +106,28 @@ async fn plan_marks_jobs_that_redirect_their_errors() {
     {
         let plan = import("--user ann", format!("@daily {job}\n").as_bytes()).await.expect_success();
         assert_eq!(plan.contains("--unset action.like_cron"), is_marked, "{plan}");
+    }
+}
+
+#[tokio::test]
+async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
+    let (cluster, line) = (start_node().await, format!("{FLAGS} --user ann --apply --prune"));
+    run_ok(&cluster, "namespace set default --users ann").await;
+    let all = b"# Resting\n@yearly a\n\n# Surplus\n@yearly b\n";
+    run_with_input(&cluster, &line, all).await.expect_success();
+    run_ok(&cluster, "pause ann~resting").await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "@yearly c\n").unwrap();
+    let line = line.replace(" - ", &format!(" {} ", file.path().display()));
+    let plain = command(&cluster.endpoint_list(), &line);
+    for (reply, is_kept) in [(b"n\n", true), (b"y\n", false)] {
+        // `script` gives the command a terminal.
+        let mut script = tokio::process::Command::new("script");
+        script.args(["-qec", &format!("'{}' {line}", env!("CARGO_BIN_EXE_schedcli")), "/dev/null"]);
+        script.envs(plain.as_std().get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let screen = run_to_completion(script, reply).await.stdout;
+        assert_contains_all(&screen, &["ann~resting is paused", "Dequeue ann~surplus? [y/N]"]);
+        let tasks = run_ok(&cluster, "export").await;
+        assert_eq!((tasks.contains("ann~resting"), tasks.contains("ann~surplus")), (true, is_kept), "{tasks}");
     }
 }
