@@ -125,6 +125,13 @@ test_bad_setup() {
     refuses 'echo abc | schedworker setup --read-token' token
     refuses "echo $token | schedworker setup --read-token" token
     refuses "echo $token | schedworker setup --read-token --join 127.0.0.1:1" 127.0.0.1:1
+    # Flags are checked together with the stored settings.
+    schedworker setup --dedicated
+    before=$(machine_state)
+    refuses 'schedworker setup --labels=' 'a dedicated worker'
+    schedworker setup --dedicated=false --smtp-relay localhost:587
+    (umask 077 && echo secret >/run/smtp-password)
+    schedworker setup --smtp-user ann --smtp-password-file /run/smtp-password
     schednode setup
     commands_start
 }

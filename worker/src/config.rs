@@ -199,7 +199,7 @@ impl WorkerConfig {
     }
 }
 
-fn settings_command() -> clap::Command {
+pub(crate) fn settings_command() -> clap::Command {
     WorkerSettings::augment_args(clap::Command::new("schedworker"))
 }
 

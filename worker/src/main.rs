@@ -73,8 +73,9 @@ enum Command {
         /// Reads the worker's token from standard input.
         #[arg(long)]
         read_token: bool,
+        // Only declares the flags: `set_up` stores their text.
         #[command(flatten)]
-        settings: WorkerSettings,
+        _settings: WorkerSettings,
     },
     /// Prints the configuration from file, environment and flags, with documentation.
     #[command(after_help = "Example:\n  schedworker config --data-dir /var/lib/schedworker --join node1:7400")]
@@ -95,8 +96,8 @@ fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
     let resolve = |source: SettingsArgs| source.resolve().map_err(|e| (EXIT_USAGE, e.to_string()));
     let text = match cli.command {
         None => return run_worker(resolve(cli.source)?).map_err(|e| (EXIT_FAILED, e)),
-        Some(Command::Setup { read_token, settings }) => {
-            return set_up(settings, read_token).map_err(|e| (EXIT_FAILED, e));
+        Some(Command::Setup { read_token, .. }) => {
+            return set_up(read_token).map_err(|e| (EXIT_FAILED, e));
         }
         Some(Command::Config { source, json: true }) => resolve(source)?.to_json() + "\n",
         Some(Command::Config { source, json: false }) => resolve(source)?.to_toml(),
@@ -105,11 +106,11 @@ fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn set_up(settings: WorkerSettings, reads_token: bool) -> Result<ExitCode, String> {
+fn set_up(reads_token: bool) -> Result<ExitCode, String> {
     let given = daemon::parse_matches(Cli::command());
     let given = given.subcommand().map_or(&given, |(_, given)| given);
     let runtime = runtime().map_err(|e| format!("the runtime could not be started: {e}"))?;
-    runtime.block_on(service::set_up_worker(settings, given, reads_token))?;
+    runtime.block_on(service::set_up_worker(given, reads_token)).map_err(|e| e.to_string())?;
     out!("The worker is running. `schedcli workers` shows it when it has connected.");
     Ok(ExitCode::SUCCESS)
 }

@@ -3,12 +3,13 @@
 //! Both commands check everything before they write. Each file is replaced atomically. If a setup is interrupted, running the command again
 //! completes it.
 
-use crate::config::{WorkerConfig, WorkerSettings};
+use crate::config::{WorkerConfig, WorkerSettings, read_toml, settings_command};
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args as _};
+use clap::{ArgMatches, FromArgMatches as _};
 use sched_client::machine::systemctl;
 use sched_client::{Client, v1};
 use sched_trust::{Token, replace_private_file};
+use std::error::Error;
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -47,7 +48,7 @@ impl Service {
     /// Returns the value of a setting. Does not undo escaping, so use it only for values without special characters.
     pub fn get(&self, variable: &str) -> Option<&str> {
         let mut values = self.lines.iter().filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
-        values.next_back().map(|value| value.trim().trim_matches('"'))
+        values.next_back().map(|value| value.trim().trim_matches(['"', '\'']))
     }
 
     /// Sets a variable. Replaces the line that defines it, or appends a new line.
@@ -64,6 +65,23 @@ impl Service {
             Some(old) => *old = line,
             None => self.lines.push(line),
         }
+    }
+
+    /// Returns the configuration with which the worker's service would start. The environment of this process has no part in it.
+    fn worker_config(&self) -> Result<WorkerConfig, Box<dyn Error>> {
+        let command = settings_command().no_binary_name(true);
+        let flags = Vec::from_iter(command.get_arguments().filter_map(|flag| {
+            let name = flag.get_long()?;
+            // If no labels are set, the systemd unit supplies the label `host`.
+            let value = self.get(flag.get_env()?.to_str()?).or((name == "labels").then_some("host=HOST"))?;
+            (!value.is_empty()).then(|| format!("--{name}={value}"))
+        }));
+        let matches = command.mut_args(|flag| flag.env(None)).try_get_matches_from(flags)?;
+        let mut settings = WorkerSettings::from_arg_matches(&matches)?;
+        if let Some(file) = self.get("SCHED_CONFIG").filter(|file| !file.is_empty()) {
+            settings = settings.or(read_toml(Path::new(file))?);
+        }
+        Ok(WorkerConfig::resolve(settings)?)
     }
 
     /// Writes the settings.
@@ -101,9 +119,9 @@ pub fn read_input() -> Result<String, String> {
 ///
 /// # Errors
 /// Fails if a flag is invalid, the cluster does not reply or rejects the token, or the service does not start.
-pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, reads_token: bool) -> Result<(), String> {
+pub async fn set_up_worker(given: &ArgMatches, reads_token: bool) -> Result<(), Box<dyn Error>> {
     let mut service = Service::open("schedworker")?;
-    for flag in WorkerSettings::augment_args(clap::Command::new("")).get_arguments() {
+    for flag in settings_command().get_arguments() {
         let id = flag.get_id().as_str();
         if let (Some(variable), Some(ValueSource::CommandLine)) = (flag.get_env(), given.value_source(id)) {
             let values = given.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
@@ -113,36 +131,48 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
                 value = std::path::absolute(path).map_err(|e| format!("{id}: {e}"))?.display().to_string();
             }
             if value.contains(char::is_control) {
-                return Err(format!("{id}: {value:?} has a control character"));
+                return Err(format!("{id}: {value:?} has a control character").into());
             }
             service.set(&variable.to_string_lossy(), &value);
         }
     }
-    settings.data_dir = service.get("SCHED_DATA_DIR").map(PathBuf::from);
-    settings.join = service.get("SCHED_JOIN").map(|join| join.split(',').map(str::to_owned).collect());
-    // If no labels are set, the systemd unit supplies the label `host`.
-    let labels = service.get("SCHED_LABELS").unwrap_or("host=HOST");
-    settings.labels.get_or_insert_with(|| labels.split(',').map(str::to_owned).collect());
-    let config = WorkerConfig::resolve(settings).map_err(|e| e.to_string())?;
+    let config = service.worker_config()?;
     if reads_token {
-        let token = read_input()?.parse::<Token>().map_err(|e| e.to_string())?;
+        let token = read_input()?.parse::<Token>()?;
         let client = Client::builder().endpoints(&config.join).credentials(token.clone()).build();
-        match client.map_err(|e| e.to_string())?.status().await {
+        match client?.status().await {
             // "Denied" counts as success: a worker's token is valid, but has no right to read the status.
-            Err(e) if e.refusal() != Some(v1::FailureKind::Denied) => return Err(e.to_string()),
+            Err(e) if e.refusal() != Some(v1::FailureKind::Denied) => return Err(e.into()),
             _ => {}
         }
         let file = format!("{SETTINGS_DIR}/worker.token");
-        replace_private_file(Path::new(&file), &token.to_text(), None).map_err(|e| e.to_string())?;
+        replace_private_file(Path::new(&file), &token.to_text(), None)?;
         service.set("SCHED_TOKEN_FILE", &file);
     }
     service.save()?;
-    service.start()
+    Ok(service.start()?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stored_settings_are_checked_together() {
+        for (more, is_valid) in [
+            ("SCHED_DEDICATED=true SCHED_SLOTS=", true),
+            ("SCHED_DEDICATED=true SCHED_LABELS=", false),
+            ("SCHED_SLOTS='8'", true),
+            ("SCHED_SMTP_USER=ann", false),
+            ("SCHED_CONFIG=/nonexistent", false),
+        ] {
+            let text = format!("SCHED_DATA_DIR=/d SCHED_JOIN=a:1,b:1 {more}");
+            let service =
+                Service { name: "", path: PathBuf::new(), lines: text.split(' ').map(str::to_owned).collect() };
+            let config = service.worker_config();
+            assert_eq!(config.is_ok(), is_valid, "{more}: {config:?}");
+        }
+    }
 
     #[test]
     fn settings_change_in_place_and_special_characters_are_quoted() {
