@@ -17,7 +17,6 @@ use schednode::stateful_set;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use tokio::runtime::Runtime;
 
 /// The node and RocksDB allocate with jemalloc, because the system allocator takes an eighth of a busy node's CPU time and uses more
 /// memory.
@@ -241,7 +240,12 @@ fn run_restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())));
     let passphrase = args.passphrase_file.as_deref().map(read).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
-    let restored = build_async_runtime()?.block_on(restore(&args.file, &args.data_dir, passphrase, args.revoke_tokens));
+    let restored = daemon::runtime().map_err(failed)?.block_on(restore(
+        &args.file,
+        &args.data_dir,
+        passphrase,
+        args.revoke_tokens,
+    ));
     let restored = restored.map_err(failed)?;
     let (folder, key) = (args.data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
     let mut text = format!(
@@ -292,10 +296,6 @@ fn free_address(first: u16) -> String {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string()
 }
 
-fn build_async_runtime() -> Result<Runtime, Failure> {
-    daemon::runtime().map_err(|e| failed(format!("the runtime could not be started: {e}")))
-}
-
 fn serve(mut config: Config, dev: bool) -> Result<ExitCode, Failure> {
     config.restrict_tasks(dev)?;
     let listeners = Listeners::bind(&mut config)?;
@@ -303,7 +303,7 @@ fn serve(mut config: Config, dev: bool) -> Result<ExitCode, Failure> {
         config.initial_cluster = vec![config.peer_advertise.clone()];
     }
     init_logging(&config.log, config.log_format);
-    build_async_runtime()?.block_on(async {
+    daemon::runtime().map_err(failed)?.block_on(async {
         let mut signals = Signals::install().map_err(|e| failed(format!("signals cannot be received: {e}")))?;
         umask::keep_files_private();
         open_files::raise_limit();

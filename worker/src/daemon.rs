@@ -99,12 +99,17 @@ fn without_empty_variables(command: Command) -> Command {
 ///
 /// # Errors
 /// Fails if the operating system cannot provide threads or file descriptors.
-pub fn runtime() -> io::Result<Runtime> {
+pub fn runtime() -> Result<Runtime, String> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         builder.worker_threads(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)));
     }
-    builder.event_interval(EVENT_INTERVAL).enable_all().thread_name("sched").build()
+    builder
+        .event_interval(EVENT_INTERVAL)
+        .enable_all()
+        .thread_name("sched")
+        .build()
+        .map_err(|e| format!("the runtime could not be started: {e}"))
 }
 
 /// If the daemon runs as a systemd service, tells systemd that it has started.

@@ -109,16 +109,14 @@ fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
 fn set_up(reads_token: bool) -> Result<ExitCode, String> {
     let given = daemon::parse_matches(Cli::command());
     let given = given.subcommand().map_or(&given, |(_, given)| given);
-    let runtime = runtime().map_err(|e| format!("the runtime could not be started: {e}"))?;
-    runtime.block_on(service::set_up_worker(given, reads_token)).map_err(|e| e.to_string())?;
+    runtime()?.block_on(service::set_up_worker(given, reads_token)).map_err(|e| e.to_string())?;
     out!("The worker is running. `schedcli workers` shows it when it has connected.");
     Ok(ExitCode::SUCCESS)
 }
 
 fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
     init_logging(&config.log, config.log_format);
-    let runtime = runtime().map_err(|e| format!("the runtime could not be started: {e}"))?;
-    runtime.block_on(async {
+    runtime()?.block_on(async {
         let mut signals = Signals::install().map_err(|e| format!("signals cannot be received: {e}"))?;
         umask::keep_files_private();
         let worker = StandaloneWorker::start(config).map_err(|e| e.to_string())?;
