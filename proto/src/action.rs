@@ -219,18 +219,25 @@ fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     if !action.replaces.iter().all(is_original) {
         return Err(Rejection::invalid("action.replaces", "expected the name of a timer, or what a take-over has set"));
     }
-    let is_user = |user: &&String| {
-        (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len())
-            && !user.starts_with('-')
-            && user.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-@".contains(&b))
-    };
-    if let Some(user) = action.user.as_ref().filter(|user| !is_user(user)) {
-        let user = truncate_for_message(user);
-        let problem = format!("{user:?} is not the name of a user; expected for example backup");
-        return Err(Rejection::invalid("action.user", problem));
+    if let Some(user) = &action.user {
+        parse_user_name(user).map_err(|problem| Rejection::invalid("action.user", problem))?;
     }
     action.limits = action.limits.filter(|limits| *limits != ProcessLimits::default());
     check_process_limits(&action.limits.unwrap_or_default())
+}
+
+/// Parses the name of a user that commands run as.
+///
+/// # Errors
+/// Fails if the name is empty or too long, looks like a flag, or has a special character.
+pub fn parse_user_name(user: &str) -> Result<String, String> {
+    if (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len())
+        && !user.starts_with('-')
+        && user.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-@".contains(&b))
+    {
+        return Ok(user.to_owned());
+    }
+    Err(format!("{:?} is not the name of a user; expected for example backup", truncate_for_message(user)))
 }
 
 fn check_process_limits(given: &ProcessLimits) -> Result<(), Rejection> {

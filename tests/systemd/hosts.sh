@@ -105,7 +105,7 @@ test_bad_setup() {
     refuses 'schednode setup --members lab:7500,b,c' 'without ports'
     refuses 'schednode setup --members 192.0.2.8,lab,192.0.2.9' 'begin on 192.0.2.8'
     refuses 'echo abc | schednode setup --read-key --members 192.0.2.8,lab,192.0.2.9' 'has no cluster key'
-    refuses 'schednode setup --allow-users "a b"' 'name of an account'
+    refuses 'schednode setup --allow-users "a b"' 'name of a user'
     refuses 'setpriv --reuid nobody schednode setup' 'only root'
     cp -a /etc/sched /run/settings
     mount -t tmpfs -o size=1M full /etc/sched

@@ -2,6 +2,7 @@
 
 use crate::flags::parse_key_value;
 use clap::{Args, Subcommand, ValueEnum};
+use sched_proto::action::parse_user_name;
 use std::path::PathBuf;
 
 #[derive(Args, Debug)]
@@ -40,7 +41,7 @@ pub(crate) struct Import {
     #[arg(long, value_name = "CRON", value_parser = ["debian", "cronie", "busybox"])]
     pub(crate) from: Option<String>,
     /// Treat the files as this user's crontabs or units [default: the user named in their paths]
-    #[arg(long, value_name = "NAME", value_parser = parse_user, requires = "paths")]
+    #[arg(long, value_name = "NAME", value_parser = parse_user_name, requires = "paths")]
     pub(crate) user: Option<String>,
     /// Treat the files as system-wide crontabs or units, in which each job names its user
     #[arg(long = "system", conflicts_with = "user", requires = "paths")]
@@ -66,11 +67,6 @@ pub(crate) struct Import {
     /// Create the tasks for this machine and disable the original jobs, without losing or duplicating a run
     #[arg(long, conflicts_with_all = ["prune", "user", "is_of_system"])]
     pub(crate) take_over: bool,
-}
-
-fn parse_user(text: &str) -> Result<String, &'static str> {
-    let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-@".contains(&b));
-    is_name.then(|| text.to_owned()).ok_or("expected the name of a user, for example backup")
 }
 
 /// See [`Import::system`].

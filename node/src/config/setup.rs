@@ -8,6 +8,7 @@
 use data_encoding::BASE64;
 use sched_client::machine::systemctl;
 use sched_client::{Client, v1};
+use sched_proto::action::parse_user_name;
 use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths, replace_private_file};
 use sched_worker::config::check_member_addresses;
 use sched_worker::service::{SETTINGS_DIR, Service, read_input};
@@ -41,11 +42,6 @@ pub struct SetupArgs {
     /// Reads the cluster key from standard input. Setting up the first member prints a command with this flag, to run on the other members.
     #[arg(long, requires = "members")]
     read_key: bool,
-}
-
-fn parse_user_name(name: &str) -> Result<String, &'static str> {
-    let is_valid = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c));
-    is_valid.then(|| name.to_owned()).ok_or("expected the name of an account")
 }
 
 /// Configures and starts the node and the worker, and saves an admin login for root. Returns the message to print.
