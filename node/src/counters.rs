@@ -6,9 +6,13 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::{Registry, Unit};
-use sched_core::history::minute::{LATENESS_BOUNDS_MS, LATENESS_BUCKETS, lateness_bucket};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Upper bounds, in milliseconds, of the histogram buckets that count how late runs start. An extra last bucket takes all larger values.
+const LATENESS_BOUNDS_MS: [u64; 14] = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 15_000, 60_000];
+/// Number of lateness buckets.
+const LATENESS_BUCKETS: usize = LATENESS_BOUNDS_MS.len() + 1;
 
 /// A counter that only increases. It is 0 when the process starts.
 #[derive(Debug, Default)]
@@ -36,7 +40,7 @@ pub struct LatenessHistogram {
 impl LatenessHistogram {
     /// Records one run.
     pub fn observe(&self, late_ms: u64) {
-        self.buckets[lateness_bucket(late_ms)].fetch_add(1, Ordering::Relaxed);
+        self.buckets[LATENESS_BOUNDS_MS.partition_point(|bound| *bound < late_ms)].fetch_add(1, Ordering::Relaxed);
         self.sum_ms.fetch_add(late_ms, Ordering::Relaxed);
     }
 

@@ -350,7 +350,6 @@ impl<'a> ApplyContext<'a> {
         match &fact {
             LedgerLineContent::Missed(MissedRange { count, .. }) => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
-                self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
                 status.recent.record_occurrences_without_run(OccurrenceOutcome::Missed, *count);
             }
             LedgerLineContent::Skipped { .. } => self.count_skipped(status, 1),
@@ -370,10 +369,9 @@ impl<'a> ApplyContext<'a> {
         status.ledger_lines += 1;
     }
 
-    /// Counts skipped occurrences for the cluster, the current minute and the task.
+    /// Counts skipped occurrences for the cluster and the task.
     pub(crate) fn count_skipped(&mut self, status: &mut TaskStatus, count: u64) {
         self.meta.skipped = self.meta.skipped.saturating_add(count);
-        self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(count);
         status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, count);
     }
 }

@@ -263,14 +263,7 @@ fn run() -> Run {
 }
 
 fn minute() -> MinuteTotals {
-    MinuteTotals {
-        started: std::array::from_fn(|n| n as u32),
-        finished: 1,
-        failed: 2,
-        cancelled: 3,
-        missed: 4,
-        skipped: 5,
-    }
+    MinuteTotals { started: 1, failed: 2 }
 }
 
 fn calendar() -> CalendarSpec {

@@ -35,17 +35,7 @@ pub(super) fn show_minutes(tables: &MemTables, out: &mut String) {
     for (key, value) in tables.scan(Table::Meta, &from, &to, 1000).expect("readable") {
         let begins = keys::Minute::decode(&key).expect("a minute");
         let minute: MinuteTotals = decode(Kind::Minute, &value).expect("totals");
-        let _ = writeln!(
-            out,
-            "  {} started={} finished={} failed={} cancelled={} missed={} skipped={}",
-            begins.as_millis(),
-            minute.started.iter().sum::<u32>(),
-            minute.finished,
-            minute.failed,
-            minute.cancelled,
-            minute.missed,
-            minute.skipped
-        );
+        let _ = writeln!(out, "  {} started={} failed={}", begins.as_millis(), minute.started, minute.failed);
     }
 }
 

@@ -94,12 +94,7 @@ fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result
 }
 
 fn minute_to_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
-    v1::Minute {
-        expected: 0,
-        begins_unix_ms: begins.as_millis(),
-        started: minute.started.to_vec(),
-        failed: minute.failed,
-    }
+    v1::Minute { expected: 0, begins_unix_ms: begins.as_millis(), started: minute.started, failed: minute.failed }
 }
 
 /// Returns the forecast of run starts, which is cached for up to a minute. While one caller computes the forecast, other callers wait for

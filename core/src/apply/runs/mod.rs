@@ -140,10 +140,9 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Counts the first start of a run, and pings the task's monitoring URL. A backfill never counts as late.
+    /// Counts the first start of a run, and pings the task's monitoring URL.
     pub(crate) fn record_first_start(&mut self, status: &TaskStatus, run: &Run) {
-        let late_ms = self.now().millis_since(run.scheduled_at);
-        self.meta.minute.count_run_start(if run.origin.is_backfill() { 0 } else { late_ms });
+        self.meta.minute.started = self.meta.minute.started.saturating_add(1);
         if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
             self.emit_effect(LeaderHint::Heartbeat { run: run.id, ended: false });
         }

@@ -122,7 +122,7 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     for minute in &reply.past {
         let at = minute.begins_unix_ms;
         if let Some(bar) = bars.get_mut(place(at)) {
-            bar.started += minute.started.iter().copied().map(u64::from).sum::<u64>();
+            bar.started += u64::from(minute.started);
             bar.failed += u64::from(minute.failed);
         }
         add_gaps(&mut bars, next, at);
@@ -432,7 +432,7 @@ mod tests {
     fn chart_distinguishes_leaderless_minutes_from_idle_ones() {
         let minute = |at: i64, started: u32, failed: u32| v1::Minute {
             begins_unix_ms: at * MINUTE_MS,
-            started: vec![started, 0],
+            started,
             failed,
             ..v1::Minute::default()
         };
