@@ -4,7 +4,7 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::history::minute::start_of_minute;
-use crate::tables::{ClockReset, Key, Table};
+use crate::tables::{Key, Table};
 use crate::time::Timestamp;
 
 pub(crate) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, HandlerError> {
@@ -26,6 +26,5 @@ pub(crate) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, 
     ctx.meta.minute_began = begins;
     // Clear the recorded time zone version, which makes the leader recompute all next run times.
     ctx.meta.zone_data.clear();
-    ctx.meta.clock_reset = Some(ClockReset { from, to, principal: ctx.by.clone() });
     Ok(Reply::Done)
 }

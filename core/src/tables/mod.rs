@@ -206,8 +206,6 @@ pub struct SchedulerMetadata {
     pub calendars: u64,
     /// Newest generation of any calendar.
     pub calendar_generation: u64,
-    /// The most recent clock reset, in which an operator set back the cluster's time (the field `now`).
-    pub clock_reset: Option<ClockReset>,
     /// Version of the time zone data with which all tasks' run times were computed. An empty string means that the run times must be
     /// recomputed. The string is empty before the first leader is elected, and after the clock was set back.
     pub zone_data: String,
@@ -289,17 +287,6 @@ impl SchedulerMetadata {
             .filter(is_unbroken)
             .map_or(now, |burst| burst.since.max(now.plus_millis(-BACKLOG_WAIT_MS_MAX)).min(now))
     }
-}
-
-/// Records that an operator has set the cluster's time back.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ClockReset {
-    /// The cluster's time before the reset.
-    pub from: Timestamp,
-    /// The cluster's time after the reset.
-    pub to: Timestamp,
-    /// The user who requested the reset.
-    pub principal: String,
 }
 
 impl SchedulerMetadata {

@@ -36,7 +36,7 @@ use sched_core::run::{
 };
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
 use sched_core::tables::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
-use sched_core::tables::{AuditLogPosition, BacklogPeriod, ClockReset, GroupCapacity, SchedulerMetadata};
+use sched_core::tables::{AuditLogPosition, BacklogPeriod, GroupCapacity, SchedulerMetadata};
 use sched_core::task::trace::TraceContext;
 use sched_core::task::{
     DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyTarget, OccurrenceOutcome, OutcomeHistory,
@@ -458,7 +458,6 @@ fn encodings_match_the_golden_files() {
         last_task: 2,
         shutdown: Some("m".into()),
         lost: 3,
-        clock_reset: Some(ClockReset { from: t(9), to: t(1), principal: "alice".into() }),
         last_access_token: 7,
         notice_tail: 3,
         level: 1,
