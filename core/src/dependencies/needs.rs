@@ -11,6 +11,7 @@
 
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
+use crate::history::ledger::backfill_command;
 use crate::history::outcomes::{find_record, outcome_at};
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
@@ -295,18 +296,13 @@ impl NeedState<'_> {
         } else {
             self.need.task.to_string()
         };
-        // This time goes into a suggested command, so write `+00:00` instead of `Z`. Front ends reformat times that end in `Z` for display,
-        // and `schedcli` would not accept the reformatted time.
-        let time = at.to_string().replace('Z', "+00:00");
         let is_ahead = status.next != NextRun::Never
             && status.last_scheduled < Some(at)
             && !matches!(status.next, NextRun::At(next) if next > at);
         let command = match self.run.as_ref().map(|run| (run.state, run.id.number)) {
             Some((RunState::Failed | RunState::Terminated, number)) => Some(format!("schedcli retry {task}:{number}")),
             Some((RunState::Lost { .. }, number)) => Some(format!("schedcli resolve {task}:{number} --as retry")),
-            None if !is_ahead || status.pause.is_some() => {
-                Some(format!("schedcli backfill {task} --from {time} --to {time}"))
-            }
+            None if !is_ahead || status.pause.is_some() => Some(backfill_command(&task, at, at)),
             _ => None,
         };
         let resume = status.pause.as_ref().map(|_| format!("schedcli resume {task}"));

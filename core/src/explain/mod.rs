@@ -10,7 +10,7 @@ use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::command::{SpoolAction, SpoolOp};
 use crate::dependencies::needs::read_task;
 use crate::error::StorageFault;
-use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent};
+use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, backfill_command};
 use crate::ids::{RunId, TaskId};
 use crate::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
 use crate::jobs::{CallStage, SweepAction};
@@ -300,7 +300,13 @@ fn explain_history(
     let (from, to) = keys::Ledger::with(id).all();
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_ITEMS_MAX)? {
         let line: LedgerLine = decode_record(Table::Ledger, &key, &value)?;
-        lines.push(explain_ledger_line(line.fact));
+        lines.push(explain_ledger_line(line.fact.clone()));
+        if let LedgerLineContent::Missed(range) = line.fact
+            && status.kind == ScheduleKind::Periodic
+            && status.state != TaskState::Terminated
+        {
+            lines.push(format!("To catch up: {}", backfill_command(id, range.first, range.last)));
+        }
     }
     let (finished, failed) = (status.finished, status.failed);
     if finished + failed > 0 {

@@ -5,7 +5,7 @@
 
 use crate::access::is_plain_word;
 use crate::alerts::report::{Incident, Report, RunSummary};
-use crate::history::ledger::{MissedRange, SpoolFailure};
+use crate::history::ledger::{MissedRange, SpoolFailure, backfill_command};
 use crate::jobs::calls::FailureCause;
 use crate::limits::{
     CHILDREN_MAX, DEPENDENTS_MAX, INPUTS_BYTES_MAX, LIVE_RUNS_MAX, RUNS_TO_FOLLOW_MAX, SNOOZES_MAX,
@@ -371,6 +371,9 @@ impl Report {
 
     /// Returns what an operator should do. It is empty if there is no general advice.
     pub fn advice(&self) -> String {
+        if let Some((task, (first, last))) = self.task.zip(self.backfill_range()) {
+            return format!("catch up with `{}`", backfill_command(task, first, last));
+        }
         match (&self.incident, self.run) {
             (Incident::Observed { advice, .. }, _) => advice.clone(),
             (Incident::Stalled(_), _) => {
@@ -412,10 +415,27 @@ impl Report {
 
 #[cfg(test)]
 mod tests {
-    use crate::alerts::report::{OUTPUT_BYTES_MAX, Report};
+    use crate::alerts::report::{Incident, OUTPUT_BYTES_MAX, Report};
+    use crate::history::ledger::MissedRange;
+    use crate::ids::TaskId;
+    use crate::run::reason::NoRunReason;
+    use crate::time::{Timestamp, rewrite_instants};
 
     fn last_lines(output: &[u8]) -> String {
         Report::default().with_output(output).last_lines()
+    }
+
+    #[test]
+    fn missed_starts_get_a_backfill_command_that_front_ends_leave_alone() {
+        let (first, last) = (Timestamp::EPOCH, Timestamp::from_millis(1000));
+        let range = MissedRange { last, count: 2, ..MissedRange::single(first, NoRunReason::BeyondGrace) };
+        let advice = |can_backfill| {
+            let incident = Incident::Missed { range: range.clone(), can_backfill };
+            Report { incident, task: Some(TaskId(7)), ..Report::default() }.advice()
+        };
+        let command = "`schedcli backfill 7 --from 1970-01-01T00:00:00.000+00:00 --to 1970-01-01T00:00:01.000+00:00`";
+        assert!(rewrite_instants(&advice(true), |_| String::new()).contains(command));
+        assert_eq!(advice(false), "");
     }
 
     #[test]

@@ -103,3 +103,10 @@ impl MissedRange {
         Self { first: at, last: at, count: 1, is_count_exact: true, reason }
     }
 }
+
+/// Returns the command that runs the occurrences of a task from `first` to `last`.
+pub(crate) fn backfill_command(task: impl std::fmt::Display, first: Timestamp, last: Timestamp) -> String {
+    // Front ends reformat times that end in `Z` for display, and `schedcli` would not accept the reformatted time.
+    let [from, to] = [first, last].map(|at| at.to_string().replace('Z', "+00:00"));
+    format!("schedcli backfill {task} --from {from} --to {to}")
+}
