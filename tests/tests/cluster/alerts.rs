@@ -131,7 +131,9 @@ fn runs_without_a_worker_and_slow_runs_are_problems_until_they_go_on() {
             hook.wait_for_problem(stage, MESSAGE_TIMEOUT).await?;
         }
         require_everywhere(cluster, "waiting", "cannot start: no worker").await?;
-        require_everywhere(cluster, "slow", "It usually takes").await?;
+        require_everywhere(cluster, "slow", "as run 2:2. It usually takes").await?;
+        let said = cluster.cli(&["check"]).await?;
+        ensure!(said.stdout.contains("schedcli logs 2:2") && said.stdout.contains("schedcli cancel 2:2"), "{said}");
         let mut worker = Worker::new(cluster, "gpu", &["--labels", "gpu=yes"]);
         worker.start(cluster)?;
         cluster.cli_ok(&["cancel", "2:2"]).await?;

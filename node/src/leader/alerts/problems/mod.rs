@@ -300,7 +300,7 @@ fn inspect_run(
                 }
                 None => "start such a worker, or correct the task",
             };
-            (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice)
+            (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice.to_owned())
         }
         (RunState::Running { .. }, Some(attempt)) if status.shared_queue().is_none() => {
             let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);
@@ -314,21 +314,24 @@ fn inspect_run(
                 || run.steps.is_some()
                 || attempt.is_prefetched
                 || state::task(view, run.id.task)?.is_some_and(|task| sched_import::is_from_machine(&task.spec));
-            let (measure, advice) = if varies {
-                let advice = "cancel the run; or if it may take this long, give its task a time limit that allows it";
-                ((ran_ms > hang_threshold_ms(run, &status)).then(|| "It may hang".to_owned()), advice)
+            let (measure, alternative) = if varies {
+                let alternative = "; if it may take this long, give its task a time limit that allows it";
+                ((ran_ms > hang_threshold_ms(run, &status)).then(|| "It may hang".to_owned()), alternative)
             } else {
                 (slowness, "")
             };
             let Some(measure) = measure else { return Ok(()) };
-            let text = format!("has been running on {} since {}. {measure}.", attempt.worker, attempt.assigned_at);
+            let text = format!(
+                "has been running on {} since {} as run {}. {measure}.",
+                attempt.worker, attempt.assigned_at, run.id
+            );
+            let advice = format!("see `schedcli logs {0}`, or stop it with `schedcli cancel {0}`{alternative}", run.id);
             (ProblemKind::Slow, Duration::ZERO, text, advice)
         }
         _ => return Ok(()),
     };
     if let Entry::Vacant(place) = found.entry(ProblemId::for_task(kind, run.id.task, &status)) {
-        let report =
-            Report::for_task(view, run.id.task, Incident::Observed { message: text, advice: advice.to_owned() })?;
+        let report = Report::for_task(view, run.id.task, Incident::Observed { message: text, advice })?;
         place.insert((Report { run: Some(run.id), ..report }, grace_period));
     }
     Ok(())
