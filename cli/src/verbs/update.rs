@@ -94,6 +94,11 @@ async fn read_change_write(
                 let reply = reply?;
                 tasks::warn_about_dependents(&reply, "now get its result under the new name");
                 warnings::print_from_node(cluster, [&reply]);
+                if given.has("policy.time_limit")
+                    && (!task.live.is_empty() || task.job.is_some_and(|job| job.running > 0))
+                {
+                    output::print_warning("running attempts keep their old time limit");
+                }
                 return cluster.print_one(&reply, view::format_task_handles);
             }
         }

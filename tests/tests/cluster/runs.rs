@@ -124,6 +124,10 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
             cluster.cli_ok(&["run", "a"]).await?;
         }
         recorder.wait_for_starts("a", 1, EVENT_TIMEOUT).await?;
+        for (change, warns) in [("--time-limit=1h", true), ("--owner=ann", false)] {
+            let said = cluster.cli(&["update", "a", change]).await?;
+            ensure!(said.stderr.contains("old time limit") == warns, "{said}");
+        }
         let cancelled = cluster.json(&["cancel", "--all", "a"]).await?;
         let expected = [1, 2, 3].map(|number| json!({ "run": format!("{id}:{number}"), "task": id }));
         ensure!(cancelled == json!(expected), "{cancelled}");
