@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -278,6 +279,13 @@ def test_logs_say_when_the_output_of_one_attempt_is_gone(app: Application) -> No
     app.wait_for_end(retried, "FAILED")
     newest = app.wait_for_end(with_steps, "FINISHED")["attempts"]
     assert "all attempts" in message(with_steps, 1) and "all attempts" in message(with_steps, newest)
+    headers = {"Authorization": f"Bearer {app.cluster._admin_token}"}
+    for run, is_joined in [(with_steps, True), (retried, False)]:
+        with closing(app.cluster.connect()) as connection:
+            connection.request("GET", f"/ui/runs/{run}", headers=headers)
+            assert (b"output of all attempts" in connection.getresponse().read()) == is_joined
+            connection.request("GET", f"/v1/runs/{run}/output", headers=headers)
+            assert (connection.getresponse().getheader("sched-all-attempts") == "true") == is_joined
     assert "the newest is attempt 3" in message(retried, 4)
     worker.stop()
     eventually("the worker has left", lambda: "has left the cluster" in message(retried, 1))

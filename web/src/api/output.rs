@@ -16,6 +16,8 @@ const ATTEMPT_HEADER: &str = "sched-attempt";
 const OFFSET_HEADER: &str = "sched-offset";
 /// Header that is set if only the end of the output is available, because the earlier output is deleted or unreachable.
 const TAIL_ONLY_HEADER: &str = "sched-tail-only";
+/// Header that is set if the response has the output of all attempts, because no worker keeps them apart.
+const ALL_ATTEMPTS_HEADER: &str = "sched-all-attempts";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -52,6 +54,13 @@ async fn stream_run_output(input: &ParsedRequest, logs: OutputQuery) -> HandlerR
     let data = stream::once(future::ready(Ok(first.data))).chain(rest);
     let position = [(ATTEMPT_HEADER, u64::from(first.attempt)), (OFFSET_HEADER, first.offset)];
     let tail_only = first.tail_only.then_some([(TAIL_ONLY_HEADER, "true")]);
-    Ok(([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], position, tail_only, Body::from_stream(data))
+    let all_attempts = first.all_attempts.then_some([(ALL_ATTEMPTS_HEADER, "true")]);
+    Ok((
+        [(header::CONTENT_TYPE, "text/plain; charset=utf-8")],
+        position,
+        tail_only,
+        all_attempts,
+        Body::from_stream(data),
+    )
         .into_response())
 }

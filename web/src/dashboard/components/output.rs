@@ -73,6 +73,8 @@ pub(crate) struct OutputExcerpt {
     pub(crate) has_more: bool,
     /// Only the end of the output is available; the rest is deleted or unreachable.
     pub(crate) is_tail: bool,
+    /// Whether the output is that of all attempts, because no worker keeps them apart.
+    pub(crate) all_attempts: bool,
     /// Total size of `lines`, in bytes.
     bytes: u64,
     /// The last bytes of a line that continues in the next chunk. A search keeps these bytes so that it can find a match that spans two
@@ -118,6 +120,7 @@ impl OutputExcerpt {
     /// Adds the chunk's lines that fall into the requested window. Stops and sets `has_more` at the first line that does not fit.
     fn append_chunk(&mut self, chunk: &LogsChunk) {
         self.is_tail |= chunk.tail_only;
+        self.all_attempts |= chunk.all_attempts;
         for mut line in split_lines(chunk) {
             let room = match self.window {
                 Window::End => u64::MAX,

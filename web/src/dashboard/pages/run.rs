@@ -232,6 +232,7 @@ fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
         Window::Search(..) if output.is_tail => format!("{found} in the end of the output. The rest is out of reach."),
         Window::Search(..) if output.has_more => format!("{found} so far."),
         Window::Search(..) => format!("{found}."),
+        _ if output.all_attempts => "This is what remains of the output of all attempts.".to_owned(),
         _ if !output.is_tail || output.lines.is_empty() => String::new(),
         _ if has_worker => {
             "This is the end of the output. Its worker is not connected, or has deleted the rest.".to_owned()
