@@ -245,7 +245,7 @@ impl ApplyContext<'_> {
 
     /// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run is deleted each time a run ends. If the
     /// limits were lowered, each call deletes only a part of the excess. Some runs are kept regardless of the limits: the run that has just
-    /// ended, the task's newest ended runs (`TaskStatus::current`), and recently retried runs.
+    /// ended, the task's newest ended runs (`TaskStatus::current`), recently retried runs, and half-done subtasks.
     fn prune_ended_runs(&mut self, status: &mut TaskStatus, ended: RunId) -> Result<(), StorageFault> {
         let retention = status.policy.retention;
         let retried_since = self.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
@@ -277,7 +277,12 @@ impl ApplyContext<'_> {
             for run in &runs {
                 let is_current = status.current.iter().flatten().any(|current| current.number == run.id.number);
                 let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
-                if run.id == ended || is_current || is_retried || self.is_awaited(status, run)? {
+                if run.id == ended
+                    || is_current
+                    || is_retried
+                    || self.is_awaited(status, run)?
+                    || self.is_half_done(run)?
+                {
                     number = number.min(run.id.number);
                 } else {
                     self.delete_run(status, run)?;

@@ -12,7 +12,7 @@ use crate::run::queue::NODE_QUEUE;
 use crate::run::reason::StopReason;
 use crate::run::steps::SubtaskOutcome::{Failed, Finished, Open, TooLarge};
 use crate::run::steps::{Gather, SUBTASK_LABEL, Step, StepState, Subtask, SubtaskLink, SubtaskOutcome};
-use crate::run::{Run, RunOrigin};
+use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::{Key, View};
 use crate::task::{OverlapPolicy, TaskState, TaskStatus};
 
@@ -78,6 +78,14 @@ impl ApplyContext<'_> {
             _ => return Ok(None),
         };
         Ok(Some(Subtask { outcome, run: old.run }))
+    }
+
+    /// Whether an ended run is a subtask with steps that a retry of its parent would continue. Limits on the number of ended runs spare
+    /// it, because a new run in its place would repeat those steps. Its age still counts, since a parent may be kept forever.
+    pub(crate) fn is_half_done(&self, run: &Run) -> Result<bool, StorageFault> {
+        let can_continue = |run: &Run| run.steps.is_some() && run.state != RunState::Finished;
+        let Some(link) = run.subtask.as_ref().filter(|_| can_continue(run)) else { return Ok(false) };
+        Ok(self.find_run(link.parent)?.as_ref().is_some_and(can_continue))
     }
 
     /// Checks that `parent` may start the task `name`. Without this check, the token of any worker could start any task.
