@@ -100,7 +100,7 @@ impl Display for RequeueReason {
     fn fmt(&self, f: &mut Formatter) -> Result {
         use RequeueReason::*;
         match self {
-            TryFailed { done, max, cause } => write!(f, "try {done} of {max} failed: {cause}"),
+            TryFailed { done, max, cause, .. } => write!(f, "try {done} of {max} failed: {cause}"),
             Snoozed { delay_ms, message } => write!(f, "snoozed for {}: {message}", format_duration(*delay_ms)),
             Refused(message) => write!(f, "refused by its worker: {message}"),
             Unfit(message) => write!(f, "waits for a worker of another version: {message}"),

@@ -82,8 +82,8 @@ pub enum RunReason {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum RequeueReason {
-    /// Try number `done` of `max` has failed.
-    TryFailed { done: u32, max: u32, cause: Cause },
+    /// Try number `done` of `max` has failed. `is_backoff` is set if the policy has chosen the delay, and not the executor.
+    TryFailed { done: u32, max: u32, cause: Cause, is_backoff: bool },
     /// The executor has asked for a delay.
     Snoozed { delay_ms: u64, message: String },
     /// The worker did not start the attempt, and sent this message.

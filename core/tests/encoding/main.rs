@@ -233,7 +233,12 @@ fn run() -> Run {
         ran_ms: Some(3),
         ended_at: None,
         exit_code: Some(-1),
-        reason: RunReason::Requeued(RequeueReason::TryFailed { done: 1, max: 3, cause: Cause::Reported("r".into()) }),
+        reason: RunReason::Requeued(RequeueReason::TryFailed {
+            done: 1,
+            max: 3,
+            cause: Cause::Reported("r".into()),
+            is_backoff: true,
+        }),
         output_tail: b"out".to_vec(),
         stale_reports: 1,
         snoozes: 2,

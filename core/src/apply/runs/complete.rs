@@ -373,9 +373,10 @@ impl EndingAttempt<'_, '_> {
         if !self.new.has_try_left(self.status) {
             return self.fail_run(RunReason::Failed(cause));
         }
+        let is_backoff = delay_ms.is_none();
         let delay_ms =
             delay_ms.map_or_else(|| policy.delay_after(self.old.id, done), |ms| ms.min(limits::DURATION_MS_MAX));
-        self.requeue(delay_ms, RequeueReason::TryFailed { done, max, cause })
+        self.requeue(delay_ms, RequeueReason::TryFailed { done, max, cause, is_backoff })
     }
 
     /// Postpones the run at its executor's request. This uses up no try, but the number of snoozes and their total time are limited.

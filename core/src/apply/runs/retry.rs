@@ -88,19 +88,18 @@ pub(crate) fn apply_changed_tries(
             continue;
         }
         let mut new = old.clone();
-        if let RunReason::Requeued(RequeueReason::TryFailed { max, cause, .. }) = &mut new.reason {
+        if let RunReason::Requeued(RequeueReason::TryFailed { max, cause, is_backoff, .. }) = &mut new.reason {
             *max = tries.max;
             if done >= tries.max {
                 new.reason = RunReason::Failed(cause.clone());
+            } else if *is_backoff && let RunState::Pending(Delayed { until }) = &mut new.state {
+                let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
+                *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
             }
         }
         if done >= tries.max {
             ctx.fail_run(status, &old, new.reason)?;
             continue;
-        }
-        if let RunState::Pending(Delayed { until }) = &mut new.state {
-            let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
-            *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
         }
         ctx.update_run(&old, &new)?;
     }
