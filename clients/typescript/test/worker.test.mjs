@@ -76,8 +76,12 @@ test("a run that waits behind a blocked event loop moves, and does not start the
   const quick = app.job("quick", () => "moved");
   const blocking = await app.declare("block").enqueue(undefined, { priority: 1 });
   const waiting = await quick.enqueue();
-  const child = startProgram(t, app, `app.job("block", block); app.job("quick", () => process.exit(1)); app.work();`);
-  await eventually(async () => (await readRun(app, waiting)).attempts > 0);
+  const code = `app.job("block", block); app.job("quick", () => process.exit(1)); app.work();`;
+  const child = startProgram(t, app, code, connection, "pipe");
+  let log = "";
+  child.stderr.on("data", (text) => (log += text));
+  await eventually(async () => /refused by its worker: .*blocks its event loop/.test((await readRun(app, waiting)).reason));
+  await eventually(async () => /takes no runs while .*blocks its event loop/.test(log));
   startWorker(t, app);
   assert.equal(await waiting.result(), "moved");
   child.stdin.write("\n");

@@ -63,6 +63,7 @@ const REPORTS_BYTES_MAX = 3 * 1024 * 1024;
 /** Interval of warnings while no node responds. */
 const WARNING_MS = 30_000;
 
+const BLOCKED = "a job or other code blocks its event loop";
 const STOPPING: StopCause = { outcome: "stopped", reason: "the worker is stopping" };
 
 class Session {
@@ -275,6 +276,7 @@ class Session {
   }
 
   #end(ending: Ending): void {
+    if (ending.outcome === "refused") ending.reason = this.#isBlocked ? BLOCKED : "it cannot start the run now";
     this.#ended.set(ending.attempt, this.#held.get(ending.attempt)?.toEndedReport(ending) ?? JSON.stringify(ending));
     this.#held.delete(ending.attempt);
   }
@@ -309,6 +311,7 @@ class Session {
     const { contactAt, responsiveAt, activeTicket } = this.#shared;
     const [slotsBefore, endedBefore] = [this.#slots, this.#ended.size];
     this.#isBlocked = time - responsiveAt > BLOCKED_MS;
+    if (this.#isBlocked && slotsBefore > 0) warn(`worker ${this.#options.name} takes no runs while ${BLOCKED}`);
     // While one handler blocks the event loop, extend the time limits of the other handlers, because they cannot run.
     const blocker = time - responsiveAt > 2 * PULSE_MS ? activeTicket : 0;
     for (const held of this.#held.values()) {
