@@ -47,7 +47,7 @@ pub use files::replace_private_file;
 pub use fingerprint::{Fingerprint, KeyHash, ParseFingerprintError};
 pub use listener::Listener;
 pub use node_key::{NodeCertificate, NodeKey};
-pub use passphrase::EncryptedValue;
+pub use passphrase::{EncryptedValue, SingleUseKey};
 pub use peer::Peer;
 pub use plain::PlaintextHandler;
 pub use server::ServerTls;

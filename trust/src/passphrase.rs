@@ -38,19 +38,41 @@ impl EncryptedValue {
         let mut salt = [0; 16];
         let filled = SystemRandom::new().fill(&mut salt);
         filled.map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))?;
-        let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
-        ciphertext.extend_from_slice(value);
-        let sealed = derive_key(PBKDF2_ROUNDS, &salt, passphrase)
-            .and_then(|key| key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok());
-        sealed.ok_or_else(|| TrustError::Key("the value cannot be encrypted".to_owned()))?;
+        let ciphertext = derive_key(PBKDF2_ROUNDS, &salt, passphrase)
+            .and_then(|key| key.encrypt(value))
+            .ok_or_else(|| TrustError::Key("the value cannot be encrypted".to_owned()))?;
         Ok(Self { rounds: PBKDF2_ROUNDS, salt, ciphertext })
     }
 
     /// Decrypts the value. Returns `None` if the passphrase is wrong, or the value is damaged.
     pub fn decrypt(&self, passphrase: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        let key = derive_key(self.rounds, &self.salt, passphrase)?;
-        let mut value = Zeroizing::new(self.ciphertext.clone());
-        let length = key.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
+        derive_key(self.rounds, &self.salt, passphrase)?.decrypt(&self.ciphertext)
+    }
+}
+
+/// An AES-256-GCM key for one value. Derive it from a new random salt for each value, because the nonce is constant.
+#[derive(Debug)]
+pub struct SingleUseKey(LessSafeKey);
+
+impl SingleUseKey {
+    /// Returns `None` unless `key` has 32 bytes.
+    pub fn new(key: &[u8]) -> Option<Self> {
+        Some(Self(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?)))
+    }
+
+    /// Encrypts a value. Returns `None` if it is too large for the cipher.
+    pub fn encrypt(self, value: &[u8]) -> Option<Vec<u8>> {
+        // Reserve room for the authentication tag, so that no reallocation leaves a copy of the value in memory.
+        let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
+        ciphertext.extend_from_slice(value);
+        self.0.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok()?;
+        Some(ciphertext)
+    }
+
+    /// Decrypts a value. Returns `None` if it was encrypted with another key, or is damaged.
+    pub fn decrypt(self, ciphertext: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+        let mut value = Zeroizing::new(ciphertext.to_vec());
+        let length = self.0.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
         value.truncate(length);
         Some(value)
     }
@@ -61,11 +83,11 @@ fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
-fn derive_key(rounds: u32, salt: &[u8], passphrase: &[u8]) -> Option<LessSafeKey> {
+fn derive_key(rounds: u32, salt: &[u8], passphrase: &[u8]) -> Option<SingleUseKey> {
     let rounds = NonZeroU32::new(rounds).filter(|rounds| rounds.get() <= PBKDF2_ROUNDS_MAX)?;
     let mut key = Zeroizing::new([0u8; 32]);
     derive(PBKDF2_HMAC_SHA256, rounds, salt, passphrase, &mut key[..]);
-    Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key[..]).ok()?))
+    SingleUseKey::new(&key[..])
 }
 
 #[cfg(test)]

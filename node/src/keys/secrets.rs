@@ -6,10 +6,9 @@
 
 use crate::keys::Keys;
 use reqwest::Url;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use sched_core::Rejection;
 use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Provider};
-use sched_trust::ClusterKey;
+use sched_trust::{ClusterKey, SingleUseKey};
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
@@ -27,16 +26,10 @@ impl<'a> SecretId<'a> {
         Self { namespace: Provider::SECRET_NAMESPACE, name, version }
     }
 
-    fn derive_key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<LessSafeKey> {
+    fn derive_key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<SingleUseKey> {
         let key = cluster.derive_secret_encryption_key(salt, self.namespace, self.name, self.version);
-        let key = UnboundKey::new(&AES_256_GCM, &key[..]).ok()?;
-        Some(LessSafeKey::new(key))
+        SingleUseKey::new(&key[..])
     }
-}
-
-/// Returns a fixed nonce. This is safe because each key encrypts only one value.
-fn nonce() -> Nonce {
-    Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
 /// Encrypts a value with a cluster key, and records the key's epoch in the result. Returns `None` only if the value is too large for the
@@ -47,11 +40,7 @@ pub(crate) fn encrypt(
     value: &[u8],
 ) -> Option<EncryptedValue> {
     let salt: [u8; 16] = rand::random();
-    let key = place.derive_key(cluster, &salt)?;
-    // Reserve room for the authentication tag, so that no reallocation leaves a copy of the value in memory.
-    let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
-    ciphertext.extend_from_slice(value);
-    key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok()?;
+    let ciphertext = place.derive_key(cluster, &salt)?.encrypt(value)?;
     Some(EncryptedValue { epoch, salt, ciphertext })
 }
 
@@ -61,11 +50,7 @@ pub(crate) fn decrypt(
     place: SecretId<'_>,
     sealed: &EncryptedValue,
 ) -> Option<Zeroizing<Vec<u8>>> {
-    let key = place.derive_key(cluster, &sealed.salt)?;
-    let mut value = Zeroizing::new(sealed.ciphertext.clone());
-    let length = key.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
-    value.truncate(length);
-    Some(value)
+    place.derive_key(cluster, &sealed.salt)?.decrypt(&sealed.ciphertext)
 }
 
 /// Returns the cluster key for an epoch, if this node has that key. The replicated record `trust` decides which key belongs to the epoch,
