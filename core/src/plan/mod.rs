@@ -98,14 +98,18 @@ fn first_run_at(
     }
 }
 
+/// Returns the `NextRun` value to store if the search for a task's next run time has failed. The value schedules another search.
+/// That one can succeed after a system update restores a missing time zone, or a new release fixes a bug.
+pub fn retry_search_later(searched_until: Timestamp, now: Timestamp) -> NextRun {
+    NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
+}
+
 /// Converts the result of a search for the next occurrence to the `NextRun` value that the task's record stores.
 pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
     match next {
         NextOccurrence::At(at) => NextRun::At(at),
         NextOccurrence::Exhausted => NextRun::Never,
-        NextOccurrence::GaveUp { searched_until } => {
-            NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
-        }
+        NextOccurrence::GaveUp { searched_until } => retry_search_later(searched_until, now),
     }
 }
 

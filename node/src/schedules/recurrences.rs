@@ -9,10 +9,6 @@ use std::collections::HashMap;
 /// Maximum number of schedules in each half of the cache. A schedule takes a few KiB, so a full cache takes a few tens of MiB.
 const CACHED_SCHEDULES_MAX: usize = 4096;
 
-/// Delay in milliseconds before a retry, if compiling a schedule or searching for its next occurrence fails. A retry can succeed after a
-/// system update restores a missing time zone, or a new release fixes a bug.
-pub(crate) const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
-
 /// Cache of the most recently used schedules. The key has the task's generation, so a changed task gets a new entry.
 #[derive(Debug, Default)]
 pub(crate) struct RecurrenceCache {

@@ -1,14 +1,13 @@
 //! Empties the spool, which holds the operations that were accepted while the scheduler was shut down. Operations are released oldest
 //! first, and their tasks enter the waiting queue with newly computed run times.
 
-use super::ticker::retry_search_later;
 use crate::leader::{LeaderTerm, RETRY_DELAY};
 use crate::schedules::calendars::CalendarCache;
 use crate::state;
 use crate::zones::SystemZones;
 use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
 use sched_core::ids::TaskId;
-use sched_core::plan::run_time_on_resume;
+use sched_core::plan::{retry_search_later, run_time_on_resume};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::View;
 use sched_core::task::{NextRun, catch_panic, compile_schedule};

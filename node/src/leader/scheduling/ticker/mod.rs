@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::counters::Counters;
 use crate::leader::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
 use crate::schedules::calendars::CalendarCache;
-use crate::schedules::recurrences::{RecurrenceCache, SEARCH_RETRY_DELAY_MS};
+use crate::schedules::recurrences::RecurrenceCache;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;
@@ -22,7 +22,7 @@ use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, MISSED_THRESHOLD_MS};
 use sched_core::plan::{
     WorkerRequirements, decision_time, decision_time_without_grace, missed_during_pause, next_run, plan_fire,
-    plan_single_occurrence, run_time_on_resume,
+    plan_single_occurrence, retry_search_later, run_time_on_resume,
 };
 use sched_core::schedule::{DECISION_STEPS_MAX, Occurrences, Recurrence};
 use sched_core::tables::{Table, View, WaitingEntry, decode_waiting_queue_key, keys};
@@ -602,11 +602,6 @@ fn read_waiting_status(view: &impl View, id: TaskId) -> Result<TaskStatus, Stora
 /// Returns the definition of a task in the waiting queue. A missing definition is a storage fault.
 fn read_waiting_task(view: &impl View, id: TaskId) -> Result<Task, StorageFault> {
     state::task(view, id)?.ok_or_else(|| StorageFault::Inconsistent(format!("task {id} waits and has no definition")))
-}
-
-/// Returns the `NextRun` value to store if the search for a task's next run time has failed. The value schedules another search.
-pub(crate) fn retry_search_later(searched_until: Timestamp, now: Timestamp) -> NextRun {
-    NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
 }
 
 /// Predicts the runs that `item` will create, and returns the runs that can be assigned in the same log entry. If a prediction is wrong,
