@@ -19,7 +19,7 @@ pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence
         }
         (None, _) => "",
     };
-    let invalid = |problem| Rejection::Invalid { field: "schedule".into(), problem };
+    let invalid = |problem: String| Rejection::invalid("schedule", problem);
     match catch_panic(|| Recurrence::compile(&spec.schedule, hash_key, zones)) {
         Some(compiled) => {
             compiled.map(|recurrence| recurrence.with_bounds(&spec.bounds)).map_err(|e| invalid(e.to_string()))

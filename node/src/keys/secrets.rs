@@ -68,10 +68,10 @@ pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, 
     let epoch = trust.epoch();
     key_for_epoch(keys, trust, epoch)
         .map(|key| (epoch, key))
-        .ok_or_else(|| Rejection::Overloaded {
-            what: "the leader does not have the newest cluster key yet; if a node was lost with it, run `schedcli cluster rotate-key`".to_owned(),
-            retry_after_ms: 1000,
-        })
+        .ok_or_else(|| Rejection::overloaded(
+            "the leader does not have the newest cluster key yet; if a node was lost with it, run `schedcli cluster rotate-key`",
+            1000,
+        ))
 }
 
 /// Parses one entry in the list of hosts that a secret may be sent to. `HOST` and `HOST:PORT` mean HTTPS. For plain HTTP, the entry must
