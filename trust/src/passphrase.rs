@@ -3,9 +3,9 @@
 //! Whoever gets a backup can guess passphrases offline, so the encryption key is derived slowly on purpose.
 
 use crate::error::TrustError;
+use crate::token::fill_random;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::pbkdf2::{PBKDF2_HMAC_SHA256, derive};
-use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 use zeroize::Zeroizing;
@@ -36,8 +36,7 @@ impl EncryptedValue {
             return Err(TrustError::Key(problem));
         }
         let mut salt = [0; 16];
-        let filled = SystemRandom::new().fill(&mut salt);
-        filled.map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))?;
+        fill_random(&mut salt)?;
         let ciphertext = derive_key(PBKDF2_ROUNDS, &salt, passphrase)
             .and_then(|key| key.encrypt(value))
             .ok_or_else(|| TrustError::Key("the value cannot be encrypted".to_owned()))?;

@@ -20,6 +20,10 @@ const SECRET_CHARACTERS: usize = 52;
 /// Id of the admin token, which is derived from the cluster key. Ids of stored tokens start at 1.
 pub(crate) const ADMIN_TOKEN_ID: u64 = 0;
 
+pub(crate) fn fill_random(bytes: &mut [u8]) -> Result<(), TrustError> {
+    SystemRandom::new().fill(bytes).map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))
+}
+
 /// The secret part of a token: 256 random bits.
 ///
 /// The creator of a token also creates its secret, and sends only the hash to the cluster. So no other program sees the secret when the
@@ -34,8 +38,7 @@ impl Secret {
     /// Fails if the system's random number generator is unavailable.
     pub fn generate() -> Result<Self, TrustError> {
         let mut bytes = Zeroizing::new([0; 32]);
-        let filled = SystemRandom::new().fill(bytes.as_mut());
-        filled.map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))?;
+        fill_random(bytes.as_mut())?;
         Ok(Self(bytes))
     }
 
