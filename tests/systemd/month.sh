@@ -97,6 +97,8 @@ on a 'schednode setup --allow-users root' >/dev/null
 for host in b c; do on $host "$join"; done
 on a 'schedcli namespace set default --users root; schedcli channel set ops http://a:8080/ops --format ntfy; schedcli config set notify=ops' >/dev/null
 for host in a b c; do on $host 'schedcli import crontab --take-over; schedcli import systemd --take-over'; done
+# Without a time limit, a job that keeps a daemon alive is reported as hanging after ten minutes.
+for host in a b c; do on $host "schedcli update $host.root~keep-alive --time-limit 30d" >/dev/null; done
 
 step "a package with a cron file is upgraded, and removed"
 install_statistics 2
