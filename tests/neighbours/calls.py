@@ -13,6 +13,7 @@ import sys
 import typing
 
 TASK = {"schedule": {"every": "1h"}, "action": {"sample": "ok"}}
+JOB = {"name": "shop.a", "schedule": {"every": "1h"}, "action": {"queue": "shop"}}
 PATH = {"task": "a", "run": "1:1", "calendar": "c", "namespace": "n", "secret": "s", "node": "7", "worker": "node1", "token": 999, "provider": "p"}
 PATH |= {"app": "shop", "queue": "q", "channel": "chat", "problem": "failing:999"}
 POLL = {"worker": "w", "instance": "7" * 32, "queues": ["q"], "slots": 1}
@@ -25,8 +26,10 @@ CALLS = [
     ("patch", "/tasks/{task}", {"description": "changed"}, {}, OK),
     ("post", "/tasks/{task}/run", {}, {}, OK),
     ("get", "/runs/{run}", None, {"wait": "30s"}, OK),
-    *[("get", f"/runs/{{run}}/{part}", None, {}, OK) for part in ("explain", "output")],
+    *[("get", f"/runs/{{run}}/{part}", None, {}, OK) for part in ("explain", "output", "steps")],
     *[("get", f"/tasks/{{task}}{part}", None, {}, OK) for part in ("", "/explain", "/ledger", "/next", "/revisions", "/runs")],
+    ("post", "/runs/{run}/steps", {"attempt": "unknown", "name": "all", "calls": [{"job": JOB["name"]}]}, {}, REFUSED),
+    ("post", "/runs/{run}/answer", {"name": "approval", "value": True}, {}, REFUSED),
     ("post", "/runs/{run}/resolve", {"as": "failed"}, {}, REFUSED),
     ("post", "/runs/{run}/cancel", None, {}, REFUSED),
     ("post", "/runs/{run}/retry", None, {}, REFUSED),
@@ -44,7 +47,10 @@ CALLS = [
     ("put", "/sso/{provider}", {"issuer": "none", "client_id": "c", "rules": [{"claims": {"a": "b"}, "role": "viewer"}]}, {}, REFUSED),
     ("get", "/sso", None, {}, OK),
     ("delete", "/sso/{provider}", None, {}, REFUSED),
-    ("put", "/apps/{app}/tasks", [{**TASK, "name": "shop.a"}], {"version": "1"}, OK),
+    ("put", "/apps/{app}/tasks", [JOB], {"version": "1"}, OK),
+    ("post", "/calls", [{"job": JOB["name"], "args": {"order": 7}, "key": "k"}], {}, OK),
+    ("post", "/tasks/{task}/answer", {"name": "approval", "value": True, "key": "k"}, {}, OK),
+    *[("post", f"/tasks/{{task}}/calls/{verb}", None, {}, OK) for verb in ("retry", "dismiss", "cancel")],
     ("post", "/tasks", {"action": {"queue": "q", "payload": {"width": 640}}}, {}, OK),
     *[("post", "/poll", {**POLL, "seq": seq}, {}, OK) for seq in (1, 2)],
     ("get", "/queues", None, {}, OK),
@@ -87,7 +93,8 @@ assert not uncalled, f"routes without a call: {uncalled}"
 
 
 def in_path(path):
-    return {name: PATH[name] for name in re.findall(r"{(\w+)}", path)}
+    values = {**PATH, "task": JOB["name"]} if "/calls/" in path or path.endswith("/answer") else PATH
+    return {name: values[name] for name in re.findall(r"{(\w+)}", path)}
 
 
 def model(annotation, body):
