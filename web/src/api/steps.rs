@@ -56,7 +56,7 @@ struct NewStep {
     /// With `timeout`: refuses all answers but true and false
     boolean: Option<bool>,
     /// Starts up to 1000 calls as in POST /v1/calls, but without keys, and waits for all of them
-    #[schemars(with = "Option<Vec<Value>>")]
+    #[schemars(with = "Option<Vec<serde_json::Map<String, Value>>>")]
     calls: Option<IgnoredAny>,
 }
 
