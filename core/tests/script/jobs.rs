@@ -62,7 +62,10 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
         "cancel-calls" => change(SweepAction::Cancel, &CallStage::UNFINISHED),
         "dismiss-calls" => change(SweepAction::Cancel, &[CallStage::Failed]),
         "sweep" => Command::Sweep { task: TaskId(job.parse().expect("task id")) },
-        "delete-calls" => Command::DeleteCalls { task: TaskId(job.parse().expect("task id")), count: 10 },
+        "delete-calls" => Command::DeleteCalls {
+            task: TaskId(job.parse().expect("task id")),
+            count: line.number("count").unwrap_or(10) as u32,
+        },
         _ => return None,
     })
 }

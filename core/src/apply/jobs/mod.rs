@@ -61,9 +61,10 @@ pub(crate) fn publish(
 /// Handles `DeleteCalls`.
 pub(crate) fn delete_oldest_calls(ctx: &mut ApplyContext<'_>, task: TaskId, count: u32) -> Result<Reply, HandlerError> {
     let limit = ITEMS_PER_COMMAND_MAX.min(count as usize);
-    let oldest = scan_calls(&ctx.staged, task, &CallStage::HISTORY, ALL_POSITIONS, Order::OldestFirst, limit)?;
-    // Spare at most half a batch, so that subtasks cannot stop the deletion of later calls.
-    let count = ctx.delete_calls(task, &oldest, ITEMS_PER_COMMAND_MAX / 2)?;
+    // The number of spared subtasks has a bound, so that they cannot stop the deletion of later calls.
+    let spared = ITEMS_PER_COMMAND_MAX / 2;
+    let oldest = scan_calls(&ctx.staged, task, &CallStage::HISTORY, ALL_POSITIONS, Order::OldestFirst, limit + spared)?;
+    let count = ctx.delete_calls(task, &oldest, limit, spared)?;
     Ok(Reply::Count { count: count as u64, more: count == limit })
 }
 
@@ -98,13 +99,19 @@ impl ApplyContext<'_> {
         self.update_run(old, &new)
     }
 
-    /// Deletes calls, and returns their number. It stops before a call whose subtasks are still to be cancelled, and skips up to
-    /// `spared` half-done subtasks.
-    fn delete_calls(&mut self, task: TaskId, calls: &[CallPosition], spared: usize) -> Result<usize, StorageFault> {
+    /// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks are still to be cancelled, and skips
+    /// up to `spared` half-done subtasks.
+    fn delete_calls(
+        &mut self,
+        task: TaskId,
+        calls: &[CallPosition],
+        limit: usize,
+        spared: usize,
+    ) -> Result<usize, StorageFault> {
         let mut deleted = 0;
         for (seen, (_, number)) in calls.iter().enumerate() {
             let call = self.listed_run(RunId::new(task, *number))?;
-            if call.abandoned_gather().is_some() {
+            if deleted == limit || call.abandoned_gather().is_some() {
                 break;
             }
             if seen - deleted == spared || !self.is_half_done(&call)? {
@@ -126,7 +133,7 @@ impl ApplyContext<'_> {
             let range = (since, 0)..ALL_POSITIONS.end;
             let page = scan_calls(&self.staged, task, &[stage], range, Order::OldestFirst, ITEMS_PER_COMMAND_MAX + 1)?;
             let expired = page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
-            *oldest = page.get(self.delete_calls(task, &page[..expired], 0)?).map(|(ended, _)| *ended);
+            *oldest = page.get(self.delete_calls(task, &page, expired, 0)?).map(|(ended, _)| *ended);
             more |= oldest.is_some_and(|ended| ended <= until);
         }
         Ok(more)
