@@ -9,7 +9,7 @@ use crate::auth::origin::{self, CallSource};
 use crate::status;
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, ExpectedCallDuration};
-use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LEADER_ADDRESS_KEY, LOCAL_READ};
+use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LOCAL_READ};
 use sched_proto::v1::FailureKind;
 use sched_raft::{CommandOrigin, Leader, Role};
 use std::convert::Infallible;
@@ -36,21 +36,6 @@ pub(crate) fn has_one_message(path: &str) -> bool {
 /// Admits a call, then passes it to `service` or forwards it to the leader. The semaphore `calls` limits the number of concurrent short
 /// calls across all services.
 pub(crate) async fn dispatch(
-    api: &ApiContext,
-    calls: &Arc<Semaphore>,
-    request: Request<Body>,
-    service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
-) -> Response<Body> {
-    let mut response = admit_and_route(api, calls, request, service).await.unwrap_or_else(Status::into_http);
-    if let Some(leader) = api.leader_address()
-        && let Ok(value) = HeaderValue::try_from(leader)
-    {
-        response.headers_mut().insert(LEADER_ADDRESS_KEY, value);
-    }
-    response
-}
-
-async fn admit_and_route(
     api: &ApiContext,
     calls: &Arc<Semaphore>,
     request: Request<Body>,

@@ -57,7 +57,7 @@ fn read_page(
             after = key;
         }
     }
-    Ok(ListGroupsReply { groups: page.into_items(), cursor })
+    Ok(ListGroupsReply { groups: page.items, cursor })
 }
 
 #[cfg(test)]

@@ -8,11 +8,11 @@ use super::{ApiContext, forwarding};
 use crate::auth;
 use crate::shared::shares::Pool;
 use axum::Router;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
 use sched_core::call::Call;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
-use sched_proto::metadata::{FORWARDED_FOR, WORKER_RELAY_KEY};
+use sched_proto::metadata::{FORWARDED_FOR, LEADER_ADDRESS_KEY, WORKER_RELAY_KEY};
 use sched_proto::rpc::Rpc;
 use sched_proto::v1::access_server::{self, AccessServer};
 use sched_proto::v1::maintenance_server::{self, MaintenanceServer};
@@ -127,7 +127,14 @@ impl GrpcServices {
     }
 
     async fn forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
-        forwarding::dispatch(&self.api, &self.short, request, |request| self.call(service, request)).await
+        let routed = forwarding::dispatch(&self.api, &self.short, request, |request| self.call(service, request)).await;
+        let mut response = routed.unwrap_or_else(Status::into_http);
+        if let Some(leader) = self.api.leader_address()
+            && let Ok(value) = HeaderValue::try_from(leader)
+        {
+            response.headers_mut().insert(LEADER_ADDRESS_KEY, value);
+        }
+        response
     }
 
     /// Forwards a worker's stream to the leader. The stream counts against this node's limit on forwarded streams until the leader's

@@ -99,7 +99,7 @@ impl SearchLimit {
 
 /// A page that is being filled.
 pub(crate) struct Page<T> {
-    items: Vec<T>,
+    pub(crate) items: Vec<T>,
     bytes: usize,
     limit: usize,
     read: usize,
@@ -118,10 +118,6 @@ impl<T: prost::Message> Page<T> {
     /// Counts a record that was read, whether the page shows it or not.
     pub(crate) fn count_read(&mut self) {
         self.read += 1;
-    }
-
-    pub(crate) fn into_items(self) -> Vec<T> {
-        self.items
     }
 
     /// Whether the page has reached its limit on items, bytes or records read.

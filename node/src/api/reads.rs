@@ -82,7 +82,7 @@ pub(crate) fn task_to_wire(
     status: &TaskStatus,
 ) -> Result<v1::Task, StorageFault> {
     let mut shown = redact::redact_task(access, to_wire::task(id, task, status));
-    shown.waiting = sched_core::explain::is_waiting(view, id, status)?;
+    shown.waiting = explain::is_waiting(view, id, status)?;
     Ok(shown)
 }
 

@@ -27,8 +27,7 @@ pub(crate) struct EnrollmentService {
 impl EnrollmentService {
     /// Creates the service while this node is still starting. Existing members can already fetch the keys, but new nodes have to wait.
     pub(crate) fn new(keys: Arc<Keys>) -> Self {
-        let shared = OnceLock::new();
-        Self { keys, shared }
+        Self { keys, shared: OnceLock::new() }
     }
 
     /// Lets new nodes in.

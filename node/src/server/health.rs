@@ -16,7 +16,8 @@ use std::sync::atomic::Ordering;
 /// Returns the routes.
 pub(super) fn router(api: Arc<ApiContext>) -> Router {
     Router::new()
-        .route("/livez", get(handle_livez))
+        // The node is alive even without a quorum, because restarting it would not bring its peers back.
+        .route("/livez", get(|| async { "alive\n" }))
         .route("/readyz", get(handle_readyz))
         .route("/trust", get(certificates))
         .route("/metrics", get(handle_metrics))
@@ -34,11 +35,6 @@ pub(super) async fn unknown_path(request: Request) -> Response {
     }
     let text = "not found: open /ui, use GET /livez, /readyz or /metrics, or call gRPC\n";
     (StatusCode::NOT_FOUND, text).into_response()
-}
-
-/// Always reports the node as alive, even without a quorum, because restarting this node would not bring its peers back.
-async fn handle_livez() -> &'static str {
-    "alive\n"
 }
 
 async fn handle_readyz(State(api): State<Arc<ApiContext>>) -> impl IntoResponse {

@@ -80,16 +80,12 @@ impl StatefulSet {
     pub(crate) async fn wait_for_key(&self) -> ClusterKey {
         retry_until_ok("the cluster key", || async {
             if self.ordinal == 0 {
-                self.publish_key(&ClusterKey::generate().map_err(|e| e.to_string())?).await?;
+                self.api.create_key(&self.secret_name(), &ClusterKey::generate().map_err(|e| e.to_string())?).await?;
             }
             let key = self.api.read_key(&self.secret_name()).await?;
             key.ok_or_else(|| format!("{}-0 has not created the Secret {} yet", self.name, self.secret_name()))
         })
         .await
-    }
-
-    async fn publish_key(&self, key: &ClusterKey) -> Result<(), String> {
-        self.api.create_key(&self.secret_name(), key).await
     }
 
     /// On pod 0, creates the Kubernetes Secret from this node's cluster key if the Secret is missing. Logs an error if the existing Secret
@@ -100,7 +96,7 @@ impl StatefulSet {
         }
         let secret = self.secret_name();
         let stored = retry_until_ok("the Secret", || async {
-            self.publish_key(own).await?;
+            self.api.create_key(&secret, own).await?;
             self.api.read_key(&secret).await
         });
         if stored.await.is_some_and(|stored| stored.to_pem() != own.to_pem()) {

@@ -42,8 +42,8 @@ pub(super) async fn get_key_status(api: &CallerApi, _: GetTrustRequest) -> Resul
 }
 
 async fn current_trust_reply(api: &ApiContext) -> Result<TrustReply, ApiError> {
-    let members = api.replica.members().into_iter().map(|member| member.node);
-    let (view, members) = (api.replica.view(), members.collect::<Vec<NodeId>>());
+    let members: Vec<_> = api.replica.members().into_iter().map(|member| member.node).collect();
+    let view = api.replica.view();
     Ok(offload(move || build_trust_reply(&view, &members).or_stop()).await?)
 }
 
@@ -70,7 +70,7 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
 pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyRequest) -> Result<TrustReply, ApiError> {
     let mut context = api.take_request_key(&mut call)?;
     let add_key = |Fingerprint(fingerprint), alone| {
-        Command::Access(Box::new(AccessChange::AddKey { fingerprint, alone, revoke_tokens: call.revoke_tokens }))
+        Command::from(AccessChange::AddKey { fingerprint, alone, revoke_tokens: call.revoke_tokens })
     };
     if context.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {

@@ -42,8 +42,7 @@ pub(crate) async fn check_cluster(api: &CallerApi, call: CheckRequest) -> Result
     let mut findings = Findings::default();
     if let Some(mut leader) = remote_leader_client(api) {
         let request = forwarded_request(api, call);
-        let outcome = timeout(LEADER_TIMEOUT, leader.check(request)).await;
-        if let Ok(Ok(reply)) = outcome {
+        if let Ok(Ok(reply)) = timeout(LEADER_TIMEOUT, leader.check(request)).await {
             let reply = reply.into_inner();
             // Add the findings about this node's own health, because the leader's reply may lack some of them.
             let own = health::examine_member(&health_snapshot::this_node(api));

@@ -54,10 +54,9 @@ pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     }
     let steps = plan_change(&members, replica.node(), change)?;
     tracing::info!(?change, ?steps, by = api.caller.access.name, "changing the membership");
-    let only_hand_over = matches!(change, Change::HandOver(_));
     if steps.hand_over {
         replica.transfer_leadership(HAND_OVER_TIMEOUT).await?;
-        if only_hand_over {
+        if matches!(change, Change::HandOver(_)) {
             return Ok(());
         }
         // Redirect the client, so that it repeats the call at the new leader, which carries out the remaining steps.

@@ -109,7 +109,7 @@ pub(crate) fn add_to_status(
             can_retry: cause.is_none() && run.as_ref().is_some_and(|run| run.state == RunState::Failed),
             cause,
             step: if let Incident::Asks { step, .. } = &report.incident { Some(step.clone()) } else { None },
-            run: run.map(|run| v1::RunId { task: run.id.task.0, number: run.id.number }),
+            run: run.map(|run| to_wire::run_id(run.id)),
             first_missed_unix_ms: report.backfill_range().map(|(first, _)| first.as_millis()),
             last_missed_unix_ms: report.backfill_range().map(|(_, last)| last.as_millis()),
         });

@@ -71,7 +71,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     let (mut page, mut cursor) = (Page::new(limit), String::new());
     for mut worker in found.into_values().filter(|worker| worker.name > call.cursor) {
         if page.is_full() {
-            return Ok(WorkersReply { workers: page.into_items(), cursor });
+            return Ok(WorkersReply { workers: page.items, cursor });
         }
         // Count the runs of all sessions of a worker, because the runs of an older session may still be running on its machine.
         for id in sessions.remove(&worker.name).unwrap_or_default() {
@@ -80,7 +80,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         cursor.clone_from(&worker.name);
         page.push(worker);
     }
-    Ok(WorkersReply { workers: page.into_items(), cursor: String::new() })
+    Ok(WorkersReply { workers: page.items, cursor: String::new() })
 }
 
 /// Returns the faults that prevent the nodes' built-in workers from taking runs, keyed by node id.

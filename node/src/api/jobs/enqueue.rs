@@ -7,7 +7,6 @@ use crate::api::access::secrets::namespace_or_default;
 use crate::api::tasks::changes::key_reused_error;
 use crate::auth::origin;
 use crate::leader::LeaderTerm;
-use crate::leader::cluster::disk_guard;
 use crate::shared::StopOnFault;
 use crate::state;
 use crate::status::ApiError;
@@ -16,8 +15,7 @@ use sched_core::access::{ActionSummary, NamespaceRules};
 use sched_core::call::Call;
 use sched_core::config::Config;
 use sched_core::hash::content_hash;
-use sched_core::ids::RunId;
-use sched_core::ids::{RequestKey, TaskId};
+use sched_core::ids::{RequestKey, RunId, TaskId};
 use sched_core::jobs::{APP_LABEL, CallOptions, CallStage, NewCall};
 use sched_core::limits::DURATION_MS_MAX;
 use sched_core::plan::WorkerRequirements;
@@ -87,7 +85,7 @@ fn prepare(
     // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let view = api.replica.shared_view();
     NamespaceRules::read(&view, &namespace).or_stop().check(&namespace, ActionSummary::Worker)?;
-    let default_quota = disk_guard::default_backlog_quota(&api.leadership);
+    let default_quota = api.disk.backlog_quota();
     let mut numbered = Vec::from_iter(request.calls.iter().enumerate());
     numbered.sort_by_key(|(_, call)| call.request_id.is_some());
     let mut items = Vec::new();

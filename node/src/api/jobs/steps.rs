@@ -60,7 +60,7 @@ pub(crate) async fn write(api: &CallerApi, call: v1::WriteStepRequest) -> Result
             } else {
                 disk_guard::reject_if_disks_low(&api.leadership)?;
                 let gather = api.compute(move || read_gather(&view, &parent.namespace, &gather.calls, now)).await??;
-                Gather { default_quota: disk_guard::default_backlog_quota(&api.leadership), ..gather }
+                Gather { default_quota: api.disk.backlog_quota(), ..gather }
             })
         }
     };

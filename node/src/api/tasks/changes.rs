@@ -149,8 +149,7 @@ pub(crate) async fn pause(api: &CallerApi, mut call: v1::PauseRequest) -> Result
     let task = from_wire::task_ref(call.task)?;
     let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
     validate::validate_text("note", &call.note)?;
-    let note = call.note;
-    let reply = context.propose(api, Command::Pause { task, until, note }).await?;
+    let reply = context.propose(api, Command::Pause { task, until, note: call.note }).await?;
     Ok(complete_task_reply(api, stopped_task_reply(api, &reply)?).await)
 }
 
@@ -177,8 +176,7 @@ pub(crate) async fn drain_worker(
     let context = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
     validate::validate_text("note", &call.note)?;
-    let (worker, note) = (call.worker, call.note);
-    context.propose(api, Command::DrainWorker { worker, note }).await?;
+    context.propose(api, Command::DrainWorker { worker: call.worker, note: call.note }).await?;
     Ok(v1::DrainWorkerReply {})
 }
 

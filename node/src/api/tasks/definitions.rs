@@ -163,15 +163,12 @@ pub(crate) async fn delete_history(
         let is_last = scan.outcomes.is_empty();
         if !runs.is_empty() || context.key.is_some() {
             let command = Command::DeleteHistory { task: TaskRef::Id(id), runs, lines_before: lines_before.take() };
-            let done = context.propose(api, command).await;
+            let Reply::History { runs, lines } = context.propose(api, command).await? else {
+                return Err(key_reused_error());
+            };
             context.key = None;
-            match done? {
-                Reply::History { runs, lines } => {
-                    reply.runs += runs;
-                    reply.ledger_lines += lines;
-                }
-                _ => return Err(key_reused_error()),
-            }
+            reply.runs += runs;
+            reply.ledger_lines += lines;
         }
         if is_last {
             tracing::info!(task = %id, runs = reply.runs, ledger_lines = reply.ledger_lines, "history deleted");
@@ -254,8 +251,7 @@ pub(crate) async fn set_config(api: &CallerApi, mut call: v1::SetConfigRequest) 
     let context = api.take_request_key(&mut call)?;
     let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
     let command = Command::Configure { set: Box::new(set), unset };
-    let done = context.propose(api, command).await;
-    let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
+    let reply = to_wire::config_reply(&context.propose(api, command).await?).ok_or_else(key_reused_error)?;
     for param in &call.set {
         tracing::info!(setting = param.key, value = param.value, "setting changed");
     }

@@ -354,7 +354,7 @@ fn read_page(
         let is_last = entries.len() < INDEX_PAGE_SIZE;
         for (key, value) in entries {
             if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count) {
-                return Ok(ListTasksReply { tasks: page.into_items(), cursor: encode_cursor(&(number, after)) });
+                return Ok(ListTasksReply { tasks: page.items, cursor: encode_cursor(&(number, after)) });
             }
             let is_other = walk.index == Index::Names && !wanted.matches_name(keys::Name::parts(&key)?.1);
             let entry = walk.index.decode_entry(&key, &value)?.filter(|_| !is_other);
@@ -385,7 +385,7 @@ fn read_page(
             after.clear();
         }
     }
-    Ok(ListTasksReply { tasks: page.into_items(), cursor: String::new() })
+    Ok(ListTasksReply { tasks: page.items, cursor: String::new() })
 }
 
 /// Uses the name index to find up to `limit` tasks whose names start with `text`.

@@ -55,11 +55,6 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the quota for the calls of a namespace whose rules set none, in bytes. It follows from the size of this node's disk.
-pub(crate) fn default_backlog_quota(leadership: &Leadership) -> u64 {
-    leadership.auth.shared.disk.backlog_quota()
-}
-
 /// Rejects new work while too few voters have free disk space.
 ///
 /// # Errors

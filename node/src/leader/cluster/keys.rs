@@ -95,7 +95,7 @@ async fn record_key(term: &LeaderTerm) {
         return;
     }
     let change = AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens: false };
-    match propose_one(term, Command::Access(Box::new(change))).await {
+    match propose_one(term, change.into()).await {
         Ok(_) => tracing::info!(%fingerprint, term = term.number, "cluster key recorded"),
         Err(e) => tracing::info!(error = %e, term = term.number, "cluster key not recorded, retrying"),
     }

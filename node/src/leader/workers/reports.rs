@@ -87,7 +87,9 @@ pub(crate) fn answer_all(
         queue.open.lock().remove(&(report.kind, report.session, report.run, report.token));
         // Send no reply if this node is no longer the leader. The worker resends the report to the new leader.
         if !matches!(result, Err(ProposeError::NotLeader { .. } | ProposeError::Stopped)) {
-            answer_report(shared, &report, result, &mut answers);
+            let (_, message) =
+                answers.entry(report.session).or_insert_with(|| (report.link.clone(), ToWorker::default()));
+            answer_report(shared, &report, result, message);
         }
     }
     for (link, message) in answers.into_values() {
@@ -111,10 +113,9 @@ fn answer_report(
 
     report: &Report,
     result: Result<Reply, ProposeError>,
-    answers: &mut BTreeMap<SessionId, (Arc<Link>, ToWorker)>,
+    message: &mut ToWorker,
 ) {
     let (run, token) = (report.run, report.token);
-    let (_, message) = answers.entry(report.session).or_insert_with(|| (report.link.clone(), ToWorker::default()));
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
             // Close the connection at once. The worker's journal was rejected, so the worker no longer needs the other replies in this
