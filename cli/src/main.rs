@@ -62,7 +62,7 @@ fn report(outcome: Result<(), CliError>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !error.is_silent() {
-                output::print_message(&format!("schedcli: {}", error.to_string().trim_start()));
+                output::print_notice(error.to_string().trim_start());
             }
             ExitCode::from(error.exit_code())
         }

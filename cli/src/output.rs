@@ -48,9 +48,14 @@ pub(crate) fn print_message(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", escape_controls(text));
 }
 
+/// Writes a message to standard error, after the name of the program.
+pub(crate) fn print_notice(text: &str) {
+    print_message(&format!("schedcli: {text}"));
+}
+
 /// Writes a warning to standard error.
 pub(crate) fn print_warning(text: &str) {
-    print_message(&format!("schedcli: warning: {text}"));
+    print_notice(&format!("warning: {text}"));
 }
 
 /// Prints a hint, but only if standard error is a terminal, because scripts have no use for hints.

@@ -184,7 +184,7 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
         }
         Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_cluster_key() => {
             // The error would name the cluster of the user's own key, which this very command may have created.
-            output::print_message(&format!("schedcli: {NOT_LOGGED_IN_ADVICE}"));
+            output::print_notice(NOT_LOGGED_IN_ADVICE);
             Err(CliError::AlreadyReported(UNREACHABLE))
         }
         done => done,
@@ -482,7 +482,7 @@ fn report_item_error(item: String, error: ClientError, is_single: bool) -> CliEr
     if is_single {
         return error;
     }
-    output::print_message(&format!("schedcli: {error}"));
+    output::print_notice(&error.to_string());
     CliError::AlreadyReported(error.exit_code())
 }
 

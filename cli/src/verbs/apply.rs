@@ -93,7 +93,7 @@ pub(super) async fn apply_documents(
                 output::print_warning(&format!("{} is paused, so --prune keeps it", task.name()));
             }
         } else {
-            output::print_message("schedcli: nothing is dequeued, because tasks of the file were refused");
+            output::print_notice("nothing is dequeued, because tasks of the file were refused");
         }
     }
     if !args.dry_run {

@@ -132,10 +132,11 @@ fn parse_open_times(texts: &[String], zone_name: &str) -> Result<Vec<Interval>, 
 /// Prints the iCalendar entries that were skipped. If `is_strict` is set, any skipped entry makes the import fail.
 fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Result<(), CliError> {
     for one in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
-        output::print_message(&format!("schedcli: left out: {file}, {one}"));
+        output::print_notice(&format!("left out: {file}, {one}"));
     }
-    if let Some(more) = left_out.len().checked_sub(SKIPPED_ENTRIES_PRINTED_MAX).filter(|more| *more > 0) {
-        output::print_message(&format!("schedcli: left out: {more} more"));
+    let more = left_out.len().saturating_sub(SKIPPED_ENTRIES_PRINTED_MAX);
+    if more > 0 {
+        output::print_notice(&format!("left out: {more} more"));
     }
     if is_strict && !left_out.is_empty() {
         return Err(CliError::Usage(format!(

@@ -24,7 +24,7 @@ pub(super) async fn nodes(cluster: &CommandContext) -> Result<(), CliError> {
 
 fn warn_if_unconfirmed(confirmed: bool) {
     if !confirmed {
-        output::print_message("schedcli: no quorum confirmed this; it is what one node knows, and may be old");
+        output::print_notice("no quorum confirmed this; it is what one node knows, and may be old");
     }
 }
 

@@ -34,8 +34,8 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     if cluster.global.output.is_human_readable() {
         report_due_time(&spec, &args.task.0, &handle);
         if spec.policy.get("needs").is_some()
-            && let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(id))).await
-            && let Some(note) = reply.task.as_ref().and_then(AppliedTaskView::needs_note)
+            && let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(id))).await
+            && let Some(note) = AppliedTaskView::needs_note(&task)
         {
             output::print_message(&localize_instants(&note, spec.time_zone().unwrap_or_default()));
         }

@@ -28,7 +28,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     };
     let mut is_complete = true;
     let mut leave_out = |id: u64, problem: &str| {
-        output::print_message(&format!("schedcli: task {id} is left out: {problem}"));
+        output::print_notice(&format!("task {id} is left out: {problem}"));
         is_complete = false;
     };
     let (mut specs, mut exported) = (Vec::with_capacity(tasks.len()), Vec::new());

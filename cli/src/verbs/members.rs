@@ -94,7 +94,7 @@ async fn wait_for_node(cluster: &CommandContext, word: &str, timeout: Duration) 
                     return Err(CliError::Usage(problem));
                 }
                 if !said {
-                    output::print_message(&format!("schedcli: waiting for a node to join: {problem}"));
+                    output::print_notice(&format!("waiting for a node to join: {problem}"));
                     said = true;
                 }
                 sleep(POLL_INTERVAL).await;
@@ -125,7 +125,7 @@ async fn retry_while_not_ready<T, F: Future<Output = Result<T, ClientError>>>(
         match ask().await {
             Err(error) if error.refusal() == Some(FailureKind::WrongState) && Instant::now() < end => {
                 if !said {
-                    output::print_message(&format!("schedcli: waiting {what}: {error}"));
+                    output::print_notice(&format!("waiting {what}: {error}"));
                     said = true;
                 }
                 sleep(POLL_INTERVAL).await;

@@ -32,7 +32,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
         && let Some(spec) = decode_task_spec(&task)
     {
         if spec.policy.get("needs").is_some() {
-            output::print_message("schedcli: a manual run does not wait for the tasks of --needs, and gets no inputs");
+            output::print_notice("a manual run does not wait for the tasks of --needs, and gets no inputs");
         }
         for warning in warnings {
             output::print_warning(&warning);
@@ -63,7 +63,7 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
         }
     }
     let options = v1::ChangeRunsRequest { from: args.from.clone(), ..Default::default() };
-    change_runs(cluster, &words, v1::RunChange::Retry, Some(options)).await
+    change_runs(cluster, &words, v1::RunChange::Retry, options).await
 }
 
 pub(super) async fn answer(
@@ -85,7 +85,7 @@ pub(super) async fn answer(
 
 pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {
     let options = v1::ChangeRunsRequest { resolution: args.request.resolution(), ..Default::default() };
-    change_runs(cluster, &args.runs.runs, v1::RunChange::Resolve, Some(options)).await
+    change_runs(cluster, &args.runs.runs, v1::RunChange::Resolve, options).await
 }
 
 pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
@@ -96,7 +96,7 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
     if args.calls.all {
         return cancel_all(cluster, words, args.backfills).await;
     }
-    change_runs(cluster, words, v1::RunChange::Cancel, None).await
+    change_runs(cluster, words, v1::RunChange::Cancel, Default::default()).await
 }
 
 pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<(), CliError> {
@@ -114,7 +114,9 @@ pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<
             return Err(CliError::Failed(format!("run {word} is not a failed call, or is already dismissed")));
         }
     }
-    alerts::dismiss(cluster, &problems).await.and(change_runs(cluster, &runs, v1::RunChange::Cancel, None).await)
+    alerts::dismiss(cluster, &problems)
+        .await
+        .and(change_runs(cluster, &runs, v1::RunChange::Cancel, Default::default()).await)
 }
 
 async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool) -> Result<(), CliError> {
@@ -158,8 +160,8 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
         };
         if done.left_out > 0 {
             let count = done.left_out;
-            output::print_message(&format!(
-                "schedcli: {task}: occurrences left out: {count}; they have finished or have an unfinished run, and --repeat runs them too"
+            output::print_notice(&format!(
+                "{task}: occurrences left out: {count}; they have finished or have an unfinished run, and --repeat runs them too"
             ));
         }
         runs.extend(done.runs);
@@ -204,7 +206,7 @@ async fn change_runs(
     cluster: &CommandContext,
     words: &[String],
     change: v1::RunChange,
-    options: Option<v1::ChangeRunsRequest>,
+    options: v1::ChangeRunsRequest,
 ) -> Result<(), CliError> {
     // Resolve all arguments before changing any run, so that a typing error changes nothing.
     let mut runs = Vec::with_capacity(words.len());
@@ -213,8 +215,7 @@ async fn change_runs(
     }
     let (mut changed, mut outcome) = (Vec::new(), Ok(()));
     for page in runs.chunks(PAGE_ITEMS_MAX as usize) {
-        let request =
-            v1::ChangeRunsRequest { change: change.into(), runs: page.to_vec(), ..options.clone().unwrap_or_default() };
+        let request = v1::ChangeRunsRequest { change: change.into(), runs: page.to_vec(), ..options.clone() };
         let reply = cluster.client.call(request).await?;
         changed.extend(reply.changed.into_iter().map(v1::RunReply::from));
         for v1::RejectedRun { run, failure } in reply.rejected {
@@ -270,21 +271,16 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         if let Some(expected) = expected.filter(|expected| *expected < chunk.offset) {
-            output::print_message(&format!(
-                "schedcli: {} bytes are gone from the worker's file",
-                chunk.offset - expected
-            ));
+            output::print_notice(&format!("{} bytes are gone from the worker's file", chunk.offset - expected));
         }
         if chunk.all_attempts && args.attempt.is_some() {
-            output::print_message("schedcli: this is the output of all attempts; no worker keeps this one apart");
+            output::print_notice("this is the output of all attempts; no worker keeps this one apart");
         }
         if chunk.tail_only && expected.is_none() {
             if chunk.data.is_empty() {
                 output::print_hint("no output");
             } else {
-                output::print_message(
-                    "schedcli: this is the end of the output; its worker has no more, or is out of reach",
-                );
+                output::print_notice("this is the end of the output; its worker has no more, or is out of reach");
             }
         }
         expected = Some(chunk.offset + chunk.data.len() as u64);
@@ -379,7 +375,7 @@ fn check_wait_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
         return Ok(());
     }
     if !waited.ended {
-        output::print_message("schedcli: the time passed before it ended");
+        output::print_notice("the time passed before it ended");
     } else if let Some(run) = &waited.run {
         let reason = match run.reason.as_str() {
             "" => "no reason is known".to_owned(),

@@ -158,7 +158,7 @@ impl Handover {
     }
 
     fn report_staying(&self, error: &CliError) {
-        output::print_message(&format!("schedcli: {} is not taken over: {error}", self.name));
+        output::print_notice(&format!("{} is not taken over: {error}", self.name));
     }
 
     fn is_among(&self, tasks: &BTreeSet<u64>) -> bool {

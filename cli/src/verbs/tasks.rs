@@ -57,8 +57,8 @@ pub(super) fn warn_about_orphans(reply: &v1::TaskReply) {
 pub(super) fn warn_about_dependents(reply: &v1::TaskReply, consequence: &str) {
     if !reply.dependents.is_empty() {
         let task = reply.name.clone().unwrap_or_else(|| reply.id.to_string());
-        output::print_message(&format!(
-            "schedcli: these tasks depend on {task}, and {consequence}: {}",
+        output::print_notice(&format!(
+            "these tasks depend on {task}, and {consequence}: {}",
             reply.dependents.join(", ")
         ));
     }
@@ -72,8 +72,8 @@ pub(super) async fn warn_about_live_runs(cluster: &CommandContext, tasks: &[u64]
             continue;
         };
         for number in reply.task.unwrap_or_default().live {
-            output::print_message(&format!(
-                "schedcli: run {id}:{number} is still running; to end it: schedcli cancel {id}:{number}"
+            output::print_notice(&format!(
+                "run {id}:{number} is still running; to end it: schedcli cancel {id}:{number}"
             ));
         }
     }
@@ -253,7 +253,7 @@ pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> 
     let before = request.before_unix_ms;
     let outcomes = client.call(request).await?;
     if outcomes.is_cut {
-        output::print_message("schedcli: this task has more outcomes than one list reads; --before shows older ones");
+        output::print_notice("this task has more outcomes than one list reads; --before shows older ones");
     }
     let (mut lines, mut runs) = (reply.ledger, Vec::new());
     // Repeat until the ledger stops changing. Ledger lines and runs come from separate calls, so a line that is written between the calls

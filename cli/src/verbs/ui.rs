@@ -83,7 +83,7 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
             continue;
         };
         if is_link_public && is_of_other_user(peer, port) {
-            output::print_message("schedcli: refused a connection of another user; if it is yours, use --no-open");
+            output::print_notice("refused a connection of another user; if it is yours, use --no-open");
             continue;
         }
         let proxy = proxy.clone();

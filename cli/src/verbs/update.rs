@@ -28,7 +28,7 @@ pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> R
         && draft.path().metadata().is_ok_and(|file| file.len() > 0)
         && let Ok((_, path)) = draft.keep()
     {
-        output::print_message(&format!("schedcli: your text is kept in {}, for `enqueue -f`", path.display()));
+        output::print_notice(&format!("your text is kept in {}, for `enqueue -f`", path.display()));
     }
     outcome
 }

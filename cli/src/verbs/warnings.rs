@@ -31,6 +31,6 @@ pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIter
     }
     let more = warnings.len().saturating_sub(WARNINGS_PRINTED_MAX);
     if more > 0 {
-        output::print_message(&format!("schedcli: {more} more warnings; -o json has all of them"));
+        output::print_notice(&format!("{more} more warnings; -o json has all of them"));
     }
 }

@@ -161,27 +161,24 @@ pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
     if is_done { table } else { format!("{table}\n{progress}") }
 }
 
-/// Returns the table cells for one audit line: time, caller, address, call and affected objects.
-fn audit_cells(line: &v1::AuditLine) -> [String; 5] {
-    let who = match (line.name.as_str(), line.principal.as_str()) {
-        ("", "") => "-".to_owned(),
-        (name, principal) => format!("{name} ({principal})"),
-    };
-    let refused = match line.refused {
-        0 => String::new(),
-        1 => " REFUSED once".to_owned(),
-        times => format!(" REFUSED {times} times"),
-    };
-    [
-        Instant::from(line.at_unix_ms).to_string(),
-        who,
-        or_dash(Some(&line.address)),
-        format!("{}{refused}", line.call),
-        line.objects.join(", "),
-    ]
-}
-
 /// Lists lines of the audit log.
 pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
-    Table::format(["AT", "WHO", "FROM", "CALL", "WHAT"], lines, audit_cells)
+    Table::format(["AT", "WHO", "FROM", "CALL", "WHAT"], lines, |line| {
+        let who = match (line.name.as_str(), line.principal.as_str()) {
+            ("", "") => "-".to_owned(),
+            (name, principal) => format!("{name} ({principal})"),
+        };
+        let refused = match line.refused {
+            0 => String::new(),
+            1 => " REFUSED once".to_owned(),
+            times => format!(" REFUSED {times} times"),
+        };
+        [
+            Instant::from(line.at_unix_ms).to_string(),
+            who,
+            or_dash(Some(&line.address)),
+            format!("{}{refused}", line.call),
+            line.objects.join(", "),
+        ]
+    })
 }

@@ -1,5 +1,6 @@
 //! Formats the cluster's status, nodes, spool and check results.
 
+use super::time::{local_zone, localize_instants};
 use super::{format_key_values, or_dash};
 use crate::table::Table;
 use sched_core::ids::DEFAULT_NAMESPACE;
@@ -38,15 +39,14 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
         let counts: Vec<_> = counts.iter().map(|(number, what)| format!("{number} {what}")).collect();
         (!status.counts_hidden).then(|| counts.join(", "))
     };
-    let some = |text: &str| Some(text.to_owned());
     let mut rows = vec![
         ("state", Some(state)),
-        ("message", some(&status.shutdown_message)),
-        ("cluster", some(&status.cluster)),
+        ("message", Some(status.shutdown_message.clone())),
+        ("cluster", Some(status.cluster.clone())),
         ("leader", Some(format!("{leader}, term {}", status.term))),
     ];
     for problem in &status.problems {
-        let (id, text) = (&problem.id, super::time::localize(&problem.sentence()));
+        let (id, text) = (&problem.id, localize_instants(&problem.sentence(), &local_zone()));
         let label = if problem.step.is_some() { "APPROVAL" } else { "PROBLEM" };
         rows.push(match problem.namespace.as_str() {
             "" => ("ALARM", Some(text)),
@@ -125,7 +125,6 @@ pub(crate) fn format_check_result(check: &v1::CheckReply) -> String {
     let mut text = format_key_values(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
     if check.findings.is_empty() {
         text.push_str("nothing wrong found\n");
-        return text;
     }
     for finding in &check.findings {
         let severity = State(finding.severity_or_error()).to_string().to_uppercase();

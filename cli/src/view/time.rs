@@ -64,11 +64,6 @@ pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone
     }
 }
 
-/// Rewrites the instants in a message to this machine's time zone.
-pub(crate) fn localize(text: &str) -> String {
-    localize_instants(text, &local_zone())
-}
-
 /// Returns the name of this machine's time zone.
 pub(crate) fn local_zone() -> String {
     jiff::tz::TimeZone::system().iana_name().unwrap_or("UTC").to_owned()

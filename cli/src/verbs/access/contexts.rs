@@ -42,7 +42,7 @@ pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), 
         token_id: context.token.id,
     };
     let contexts: Vec<_> = contexts.into_iter().map(view).collect();
-    output::print_data(global.output, &contexts, |contexts| view::format_context_table(contexts))
+    output::print_data(global.output, &contexts[..], view::format_context_table)
 }
 
 /// Returns the file with the user's contexts.

@@ -23,8 +23,7 @@ pub(in crate::verbs) async fn run_sso_command(cluster: &CommandContext, verb: &S
             cluster.print(&providers, |all| all.iter().map(format_provider).collect::<Vec<_>>().join("\n"))
         }
         SsoVerb::Delete { name } => {
-            let name = name.clone();
-            cluster.client.call(v1::DeleteProviderRequest { request: None, name }).await?;
+            cluster.client.call(v1::DeleteProviderRequest { request: None, name: name.clone() }).await?;
             Ok(())
         }
     }
