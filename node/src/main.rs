@@ -140,7 +140,7 @@ struct SettingsArgs {
 impl SettingsArgs {
     fn settings(self) -> Result<Settings, ConfigError> {
         match &self.file {
-            Some(path) => Ok(self.settings.or(config::read_file(path)?)),
+            Some(path) => Ok(self.settings.or(config::read_toml(path)?)),
             None => Ok(self.settings),
         }
     }

@@ -243,9 +243,8 @@ fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Re
 
 /// Returns the principal that an admin token stands for. Anyone who has a valid cluster key can derive an admin token from it.
 fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Rejection> {
-    let newest_first = keys.all_cluster_keys().into_iter().rev();
-    let mut keys = newest_first.map(|(_, key)| key);
-    let Some(key) = keys.find(|key| key.is_admin_token(token)) else {
+    let mut newest_first = keys.all_cluster_keys().into_iter().rev();
+    let Some((_, key)) = newest_first.find(|(_, key)| key.is_admin_token(token)) else {
         let problem = "the admin token belongs to another cluster key; use the newest one";
         return Err(unauthenticated(problem));
     };

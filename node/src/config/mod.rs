@@ -9,7 +9,7 @@ mod settings;
 pub mod setup;
 
 pub use join_token::JoinToken;
-pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat};
+pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat, read_toml};
 pub use settings::Settings;
 
 use clap::Args as _;
@@ -19,14 +19,14 @@ use sched_trust::{WebCertificateFiles, is_loopback};
 use sched_worker::config::{
     ADDRESS_BYTES_MAX, MailConfig, OwnerRules, SLOTS_DEFAULT, check_at_most, check_http_url, check_log_filter,
     check_member_address, check_member_addresses, check_name, check_nonzero, invalid_setting, parse_duration_within,
-    parse_labels, print, read_toml,
+    parse_labels, print,
 };
 use sched_worker::supervisor_client::ProcessContainment;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Default port for clients.
 pub(crate) const PORT_DEFAULT: u16 = 7400;
@@ -122,14 +122,6 @@ pub struct Config {
     pub log: String,
     /// See [`CommonSettings::log_format`].
     pub log_format: LogFormat,
-}
-
-/// Reads a settings file.
-///
-/// # Errors
-/// Fails if the file cannot be read, or contains an unknown key or a value of the wrong type. The error message names the line.
-pub fn read_file(path: &Path) -> Result<Settings, ConfigError> {
-    read_toml(path)
 }
 
 fn settings_command() -> clap::Command {

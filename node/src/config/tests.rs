@@ -1,6 +1,7 @@
 use super::*;
 use sched_worker::config::{WorkerConfig, WorkerSettings};
 use sched_worker::executors::SmtpTls;
+use std::path::Path;
 
 fn base_settings() -> Settings {
     Settings { data_dir: Some("/tmp/d".into()), ..Settings::default() }
@@ -207,10 +208,10 @@ fn files_with_unknown_keys_or_other_types_are_refused_with_their_line() {
         ("log_format = 'xml'", "xml"),
     ] {
         std::fs::write(&path, text).unwrap();
-        let text = read_file(&path).unwrap_err().to_string();
+        let text = read_toml::<Settings>(&path).unwrap_err().to_string();
         assert!(text.contains(part) && text.contains("node.toml"), "{text}");
     }
-    assert!(read_file(&dir.path().join("none.toml")).is_err());
+    assert!(read_toml::<Settings>(&dir.path().join("none.toml")).is_err());
 }
 
 #[test]

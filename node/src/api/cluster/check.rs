@@ -90,8 +90,7 @@ struct Findings(Vec<Finding>);
 
 impl Findings {
     fn add(&mut self, severity: Severity, area: &str, text: String, advice: &str) {
-        let finding = Finding { severity: severity.into(), area: area.into(), text, advice: advice.into() };
-        self.0.push(finding);
+        self.0.push(Finding { severity: severity.into(), area: area.into(), text, advice: advice.into() });
     }
 
     /// Adds a finding for each of the first `FINDINGS_PER_AREA_MAX` texts. If there are more texts, one extra finding says how many were

@@ -94,10 +94,7 @@ fn is_new_leader(api: &ApiContext) -> bool {
     match api.leadership.term() {
         Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
         // This node is not running the leader's duties. If Raft nevertheless names this node as leader, the node was only just elected.
-        None => {
-            let role = api.role();
-            role.leader.is_some_and(|leader| leader.node == api.replica.node())
-        }
+        None => api.role().leader.is_some_and(|leader| leader.node == api.replica.node()),
     }
 }
 

@@ -88,9 +88,7 @@ pub(crate) fn build_update_command(
         return Ok(update(spec, policy, None, None));
     }
     let recurrence = compile_schedule(&spec, zones)?;
-    if matches!(spec.schedule, Schedule::In { .. }) {
-        spec.schedule = spec.schedule.resolve_delay(now);
-    }
+    spec.schedule = spec.schedule.resolve_delay(now);
     let calendars =
         CalendarCache::default().get_or_compile(&view, zones, &spec.namespace, &spec.bounds.calendars).or_stop();
     let occurrences = Occurrences::new(&recurrence, &calendars);

@@ -206,9 +206,7 @@ impl<V: View> SubmitContext<V> {
         let recurrence = compile_schedule(&spec, &*self.zones)?;
         // Convert a `Schedule::In` delay to a fixed time. `Schedule::Now` needs no fixed time, because such a task becomes ready in the log
         // entry that accepts it.
-        if matches!(spec.schedule, Schedule::In { .. }) {
-            spec.schedule = spec.schedule.resolve_delay(self.now);
-        }
+        spec.schedule = spec.schedule.resolve_delay(self.now);
         let calendars = calendars.get_or_compile(&self.view, &*self.zones, &spec.namespace, &spec.bounds.calendars);
         let calendars = calendars.or_stop();
         let occurrences = Occurrences::new(&recurrence, &calendars);
