@@ -353,6 +353,11 @@ enum TaskOrRun {
 }
 
 impl CommandContext {
+    /// Whether the output is a table, and so may come with advice.
+    fn is_human_readable(&self) -> bool {
+        self.global.output.is_human_readable()
+    }
+
     /// Writes data in the format of `--output`.
     fn print<T: Serialize + ?Sized>(&self, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
         output::print_data(self.global.output, value, table)

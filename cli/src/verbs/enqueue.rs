@@ -31,7 +31,7 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     };
     let id = handle.id;
     cluster.print(&handle, |handle| format!("{}\n", handle.id))?;
-    if cluster.global.output.is_human_readable() {
+    if cluster.is_human_readable() {
         report_due_time(&spec, &args.task.0, &handle);
         if spec.policy.get("needs").is_some()
             && let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(id))).await

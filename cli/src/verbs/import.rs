@@ -45,7 +45,7 @@ pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), Cli
 pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let jobs = read_jobs(args)?;
     warn_of_differences(&cluster.global, &jobs);
-    if cluster.global.output.is_human_readable() {
+    if cluster.is_human_readable() {
         let plan = format_plan(&jobs) + &allowed_users_advice(&jobs, cluster.global.namespace());
         output::print_text(&output::escape_controls(&format!("{plan}\n")))?;
     }

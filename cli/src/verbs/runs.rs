@@ -27,7 +27,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
     let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
     cluster.print_one(&reply, format_run_handles)?;
     let v1::RunReply { run, warnings, .. } = reply;
-    if cluster.global.output.is_human_readable()
+    if cluster.is_human_readable()
         && let Ok(task) = cluster.fetch_task(&args.task).await
         && let Some(spec) = decode_task_spec(&task)
     {
@@ -347,7 +347,7 @@ pub(super) async fn wait_and_report(cluster: &CommandContext, subject: TaskOrRun
         let waited = wait_once(cluster, &subject, Some(TRY_POLL_INTERVAL)).await?;
         if waited.ended {
             match (&subject, &waited.task, &waited.run) {
-                _ if !cluster.global.output.is_human_readable() => {}
+                _ if !cluster.is_human_readable() => {}
                 (TaskOrRun::Run(id), _, Some(run)) => {
                     output::print_message(&format!("run {id} is {}", State(run.state())))
                 }

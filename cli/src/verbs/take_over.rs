@@ -190,7 +190,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     for job in &mut jobs {
         planned.extend(plan_handover(job, &host, cluster.global.namespace(), &mut existing)?);
     }
-    if cluster.global.output.is_human_readable() && !jobs.is_empty() {
+    if cluster.is_human_readable() && !jobs.is_empty() {
         output::print_text(&output::escape_controls(&format!("{}\n", import::format_plan(&jobs))))?;
     }
     let workers = wait_for_own_worker(cluster, &host).await?;

@@ -21,7 +21,7 @@ use sched_proto::v1::TaskState;
 const LEDGER_READS_MAX: u32 = 10;
 
 fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply], has_failed: bool) -> Result<(), CliError> {
-    if handles.is_empty() && (has_failed || cluster.global.output.is_human_readable()) {
+    if handles.is_empty() && (has_failed || cluster.is_human_readable()) {
         return Ok(());
     }
     super::warnings::print_from_node(cluster, handles);
@@ -137,14 +137,12 @@ pub(super) async fn get(cluster: &CommandContext, args: &TaskOrRunArg) -> Result
         TaskOrRun::Run(run) => {
             let details = cluster.client.run(run).await?;
             let children = match details.run.as_ref().and_then(|run| run.children) {
-                Some(_) if cluster.global.output.is_human_readable() => {
-                    super::runs::list_children(cluster, run, "").await?
-                }
+                Some(_) if cluster.is_human_readable() => super::runs::list_children(cluster, run, "").await?,
                 _ => Vec::new(),
             };
             let mut step_list = Vec::new();
             if details.run.as_ref().is_some_and(|run| run.steps > 0) {
-                let (run, brief) = (Some(to_wire::run_id(run)), cluster.global.output.is_human_readable());
+                let (run, brief) = (Some(to_wire::run_id(run)), cluster.is_human_readable());
                 step_list = cluster.client.call(v1::ListStepsRequest { run, brief }).await?.steps;
             }
             cluster.print(&RunWithSteps { details, step_list }, |run| {
@@ -210,7 +208,7 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
         |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
     let mut tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
     // Programs get the order of the API.
-    if cluster.global.output.is_human_readable() {
+    if cluster.is_human_readable() {
         sort_failing_first(&mut tasks);
     }
     if args.by_host {

@@ -12,7 +12,7 @@ const NAMES_PER_WARNING_MAX: usize = 3;
 
 /// Prints each distinct warning once, with the names of the tasks that it concerns. Prints nothing if the output format is JSON or YAML.
 pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIterator<Item = &'a v1::TaskReply>) {
-    if !cluster.global.output.is_human_readable() {
+    if !cluster.is_human_readable() {
         return;
     }
     let mut warnings: BTreeMap<&str, Vec<&str>> = BTreeMap::new();

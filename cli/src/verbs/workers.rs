@@ -46,7 +46,7 @@ async fn wait_until_drained(cluster: &CommandContext, name: &str) -> Result<(), 
         if running == 0 {
             return Ok(());
         }
-        if std::mem::replace(&mut told, running) != running && cluster.global.output.is_human_readable() {
+        if std::mem::replace(&mut told, running) != running && cluster.is_human_readable() {
             let runs = if running == 1 { "run" } else { "runs" };
             output::print_message(&format!("waiting for {running} {runs} of {name}"));
         }

@@ -43,7 +43,7 @@ async fn set(cluster: &CommandContext, args: &SetProvider) -> Result<(), CliErro
         ..find(cluster, &args.name).await?.unwrap_or_default()
     };
     store(cluster, provider, secret.unwrap_or_default()).await?;
-    if cluster.global.output.is_human_readable() {
+    if cluster.is_human_readable() {
         output::print_hint("register the redirect address at the provider; the nodes' --web-url changes it");
     }
     Ok(())

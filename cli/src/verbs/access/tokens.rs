@@ -51,7 +51,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
         token: text,
     };
     cluster.print(&created, |created| format!("{}\n", created.command.as_ref().unwrap_or(&created.token)))?;
-    if cluster.global.output.is_human_readable() {
+    if cluster.is_human_readable() {
         output::print_message(match (args.grant.role, args.program) {
             (RoleArg::Worker, _) => "the token is not shown again; it works for all replicas of the worker",
             (RoleArg::App, _) | (_, true) => {
