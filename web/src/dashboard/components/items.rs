@@ -14,11 +14,6 @@ use sched_core::text::strip_escape_sequences;
 use sched_proto::show::{Condition, State, decode_task_spec, format_run_id, next_run_time};
 use sched_proto::v1::{self, RunState};
 
-/// CSS class for states that need attention.
-const ATTENTION_CLASS: &str = "failed";
-/// CSS class for states in which a task or run is inactive.
-const INACTIVE_CLASS: &str = "off";
-
 /// Returns a reference to a task by its id.
 pub(crate) fn task_ref_by_id(id: u64) -> Option<v1::TaskRef> {
     Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(id)) })
@@ -44,12 +39,12 @@ pub(crate) fn task_name(task: &v1::Task) -> String {
 /// Returns the CSS class for a task's state.
 pub(crate) fn condition_class(condition: Condition) -> &'static str {
     match condition {
-        Condition::Failing | Condition::Failed => ATTENTION_CLASS,
+        Condition::Failing | Condition::Failed => "failed",
         Condition::Waiting => "waiting",
         Condition::Running => "running",
         Condition::Paused => "paused",
         Condition::Ok => "well",
-        _ => INACTIVE_CLASS,
+        _ => "off",
     }
 }
 
@@ -188,10 +183,10 @@ pub(crate) fn run_state_label(state: RunState) -> String {
 /// Returns the CSS class for a run's state.
 pub(crate) fn run_state_class(state: RunState) -> &'static str {
     match state {
-        RunState::Failed | RunState::Lost => ATTENTION_CLASS,
+        RunState::Failed | RunState::Lost => "failed",
         RunState::Pending => "waiting",
         RunState::Assigned | RunState::Running => "running",
-        RunState::Terminated | RunState::Unspecified => INACTIVE_CLASS,
+        RunState::Terminated | RunState::Unspecified => "off",
         RunState::Finished => "",
     }
 }

@@ -324,14 +324,14 @@ impl Action {
                 reply.name
             }
             ActionKind::Backfill => {
-                let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
+                let (Some(from_unix_ms), Some(to_unix_ms)) = (at("from")?, at("to")?) else {
                     return Err(Problem::malformed("from", "Choose the first and the last start to run."));
                 };
                 let call = v1::BackfillRequest {
                     request: key,
                     task,
-                    from_unix_ms: from,
-                    to_unix_ms: to,
+                    from_unix_ms,
+                    to_unix_ms,
                     ..v1::BackfillRequest::default()
                 };
                 let reply = request.send(call).await?;

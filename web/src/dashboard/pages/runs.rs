@@ -138,18 +138,13 @@ fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
     text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-/// Lists the names of the first few tasks that `runs` belong to. Each name appears only once.
-fn name_tasks(runs: &[&v1::Run]) -> String {
-    let tasks: BTreeSet<_> = runs.iter().map(|run| task_name_of_run(run)).collect();
-    name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX)
-}
-
 fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSameReason {
     let clock = &request.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
     let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
     // A group is never empty, and all its runs have the same state and reason.
     let state = runs[0].state();
+    let tasks: BTreeSet<_> = runs.iter().map(|run| task_name_of_run(run)).collect();
     let size = format_number(runs.len() as u64);
     let (all, label) = match state {
         RunState::Failed | RunState::Terminated => ("all retry", format!("Retry {size}")),
@@ -162,7 +157,7 @@ fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWith
         hash: hash.to_owned(),
         count: size,
         reason: normalized_reason(runs[0]),
-        tasks: name_tasks(runs),
+        tasks: name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX),
         span: clock.range_html(first, last),
         has_all: runs.len() > 1 && !all.is_empty() && request.is_allowed(Call::Retry),
         all,
