@@ -57,11 +57,16 @@ pub(crate) fn forwarded_request<T>(api: &CallerApi, message: T) -> Request<T> {
     request
 }
 
-pub(crate) async fn status(api: &CallerApi, call: StatusRequest) -> Result<StatusReply, Status> {
+pub(crate) async fn status(api: &CallerApi, _: StatusRequest) -> Result<StatusReply, Status> {
+    read_status(api, true).await
+}
+
+/// Returns the leader's status, or else this node's own. This node collects its problems, which takes long, only if `with_problems` is set.
+async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply, Status> {
     let (mut is_for_client, mut confirmed) = (true, false);
     if !api.headers.contains_key(UNCONFIRMED_READ) {
         if let Some(mut leader) = remote_leader_client(api) {
-            let request = forwarded_request(api, call);
+            let request = forwarded_request(api, StatusRequest {});
             if let Ok(Ok(reply)) = timeout(ANSWER_TIMEOUT, leader.status(request)).await {
                 return Ok(add_local_node_data(api, reply.into_inner()));
             }
@@ -75,7 +80,7 @@ pub(crate) async fn status(api: &CallerApi, call: StatusRequest) -> Result<Statu
     let view = api.replica.view();
     let access = api.caller.authorize(&view, Call::Status)?;
     let mut reply = local_status(api, &view, &access, confirmed);
-    if is_for_client {
+    if is_for_client && with_problems {
         problems::add_to_status(api, &mut reply, &view, &access).or_stop();
     }
     Ok(reply)
@@ -171,7 +176,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
 }
 
 pub(crate) async fn list_nodes(api: &CallerApi, _: NodesRequest) -> Result<NodesReply, Status> {
-    let StatusReply { nodes, confirmed, .. } = status(api, StatusRequest {}).await?;
+    let StatusReply { nodes, confirmed, .. } = read_status(api, false).await?;
     Ok(NodesReply { nodes, confirmed })
 }
 
