@@ -333,7 +333,7 @@ def test_retry_repeats_only_the_failed_steps_and_subtasks(app: Application) -> N
         call.failure()
     details, _ = caught.result()
     assert details["results"] == [["a"], None] and details["errors"][0] is None and "boom" in details["errors"][1]
-    # The two failed subtasks count too, because they have steps to keep.
+    # The two failed subtasks count too.
     assert app.job("steps")["failed"] == 6
     timed_out.deploy(WAIT | {"wait": "brief"})
     for call in (plain, rewound, parent, timed_out):
@@ -344,7 +344,7 @@ def test_retry_repeats_only_the_failed_steps_and_subtasks(app: Application) -> N
     timed_out.step("brief", "open")
 
 
-def test_failed_subtask_reaches_on_failure_only_through_a_parent_that_fails(app: Application) -> None:
+def test_failed_subtask_reaches_on_failure_like_any_call(app: Application) -> None:
     app.settings["hooks"] = True
     app.start_worker()
     parts = gather([A], [GIVE_UP_ONCE])
@@ -352,10 +352,10 @@ def test_failed_subtask_reaches_on_failure_only_through_a_parent_that_fails(app:
     parent.failure()
     assert "boom" in caught.result()[0]["errors"][1]
     # A failure and the call of its hook are stored together, so no further call can follow.
-    assert len(app.cluster.api("GET", f"/tasks/{app.name}.on_failure/runs")["runs"]) == 1
-    eventually("the hook finishes", lambda: app.job("on_failure")["finished"] == 1)
-    (failure,) = (event for event in app.events() if event.startswith("failure "))
-    assert failure.startswith(f"failure steps {parent.id} parent: ") and "parts" in failure and "boom" in failure
+    assert len(app.cluster.api("GET", f"/tasks/{app.name}.on_failure/runs")["runs"]) == 3
+    eventually("the hooks finish", lambda: app.job("on_failure")["finished"] == 3)
+    (failure,) = (event for event in app.events() if event.startswith(f"failure steps {parent.id} parent: "))
+    assert "parts" in failure and "boom" in failure
 
 
 def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gather(app: Application) -> None:

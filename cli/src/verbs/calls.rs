@@ -92,8 +92,5 @@ pub(super) async fn sweep(
         });
     }
     cluster.print(&sweep, |sweep| format_sweep(sweep) + "\n")?;
-    if change == CallChange::Retry && sweep.total == 0 {
-        print_message("failed subtasks do not count here; retry their parent, which `schedcli get RUN` shows");
-    }
     Ok(true)
 }

@@ -41,7 +41,6 @@ async fn calls_are_shown_and_are_given_up_only_on_purpose() {
     ] {
         assert_fails(&cluster, line, code, &[part]).await;
     }
-    run(&cluster, "retry shop.send --all").await.assert_stderr_contains("retry their parent");
     assert_eq!(run_ok(&cluster, "cancel shop.send --key user-2 --yes").await, "1 cancelled\n");
     assert_eq!(run_json(&cluster, "cancel shop.send --all --yes -o json").await["changed"], 2);
     run_ok(&cluster, "dequeue shop.send").await;

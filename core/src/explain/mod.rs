@@ -385,7 +385,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         let name = task.spec.name.as_deref().unwrap_or_default();
         let used = run.tries_in_round();
         lines.push(format!("It calls job {name:?}, and has used {used} of {} tries.", run.tries_max(status)));
-        if run.state == RunState::Failed && run.failure_cause().is_none() && run.subtask.is_none() {
+        if run.state == RunState::Failed && run.failure_cause().is_none() {
             lines.push("It was dismissed, and no longer counts as a failure of its job.".to_owned());
         }
         if status.pause.is_some() && run.state.is_pending() {

@@ -17,12 +17,6 @@ impl ApplyContext<'_> {
     /// Sets the cause of a call that has failed or is LOST.
     pub(super) fn classify_failure(&self, run: &mut Run) -> Result<(), StorageFault> {
         let (Some(call), RunState::Failed | RunState::Lost { .. }) = (&mut run.call, run.state) else { return Ok(()) };
-        if run.subtask.is_some() && run.state == RunState::Failed && run.steps.is_none() {
-            // The parent reports this failure, and a retry of the parent repairs it. A subtask with steps needs a cause all the same, which
-            // keeps it from deletion: a new run in its place would repeat those steps.
-            call.cause = None;
-            return Ok(());
-        }
         let (task, id) = (run.id.task, stable_hash(run.reason.fingerprint().as_bytes()) as u32);
         let has_place = self.get::<FailureCause>(&Key::FailureCause(task, id))?.is_some()
             || keys::FailureCause::with(task).scan(&self.staged, FAILURE_CAUSES_MAX)?.len() < FAILURE_CAUSES_MAX;
@@ -70,7 +64,7 @@ impl ApplyContext<'_> {
     /// Remembers a run of a job that has just failed or become LOST. [`Self::call_failure_job`] follows after the command, when no handler
     /// holds a changed status any more.
     pub(crate) fn note_failure_of_job(&mut self, old: Option<&Run>, new: Option<&Run>) {
-        let has_failed = |run: &Run| run.state == RunState::Failed && run.subtask.is_none() || run.state.is_lost();
+        let has_failed = |run: &Run| run.state == RunState::Failed || run.state.is_lost();
         let new = new.filter(|run| has_failed(run) && !old.is_some_and(has_failed) && run.child.is_none());
         self.failed_job_runs.extend(new.filter(|run| run.call.is_some() || run.releases.is_some()).cloned());
     }
