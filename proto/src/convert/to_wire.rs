@@ -439,7 +439,7 @@ pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
             SubtaskOutcome::Finished(result) => (v1::StepState::Finished, result, String::new()),
             SubtaskOutcome::Failed(error) => failed(error),
             SubtaskOutcome::TooLarge => failed(format!(
-                "result too large: at most {RESULT_BYTES_MAX} bytes, and {STEPS_BYTES_MAX} for all steps"
+                "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and {STEPS_BYTES_MAX} for all steps; a retry runs it again"
             )),
             SubtaskOutcome::Deleted => failed("lost".to_owned()),
         };
