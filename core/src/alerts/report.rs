@@ -91,8 +91,8 @@ pub enum Incident {
     Asks { step: String, prompt: String, key: Option<String>, until: Timestamp },
     /// The step asks no longer. `by` is the caller that has answered, or empty.
     Answered { run: RunId, by: String, is_no: bool },
-    /// A job has lost its schedule, usually through a deployment.
-    Unscheduled,
+    /// A job has lost its schedule at this time, usually through a deployment.
+    Unscheduled(Timestamp),
 }
 
 /// The details that a report stores about an ended or lost run.

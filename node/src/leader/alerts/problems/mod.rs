@@ -325,7 +325,13 @@ fn inspect_run(
                 "has been running on {} since {} as run {}. {measure}.",
                 attempt.worker, attempt.assigned_at, run.id
             );
-            let advice = format!("see `schedcli logs {0}`, or stop it with `schedcli cancel {0}`{alternative}", run.id);
+            let stop = match status.live.len() {
+                count @ 2.. if status.job.is_none() => {
+                    format!("all {count} runs with `schedcli cancel --all {}`", run.id.task)
+                }
+                _ => format!("it with `schedcli cancel {}`", run.id),
+            };
+            let advice = format!("see `schedcli logs {}`, or stop {stop}{alternative}", run.id);
             (ProblemKind::Slow, Duration::ZERO, text, advice)
         }
         _ => return Ok(()),
