@@ -33,8 +33,11 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
         node.map_or_else(|| id.to_string(), |node| node.name.clone())
     };
     let leader = status.leader.map_or_else(|| "none".to_owned(), name_of);
-    let state =
-        if status.confirmed { State(status.state()).to_string() } else { "NO QUORUM: no tasks are started".to_owned() };
+    let state = if status.confirmed {
+        State(status.state()).to_string()
+    } else {
+        "NO QUORUM: only local tasks start".to_owned()
+    };
     let format_counts = |counts: &[(u64, &str)]| {
         let counts: Vec<_> = counts.iter().map(|(number, what)| format!("{number} {what}")).collect();
         (!status.counts_hidden).then(|| counts.join(", "))

@@ -67,7 +67,7 @@ pub(crate) fn is_superseded(api: &ApiContext, problem: &Problem, findings: &[Fin
 
 /// Returns the error text for a missing quorum, or `None` if a quorum confirmed the status.
 pub(crate) fn quorum_error(status: &StatusReply) -> Option<String> {
-    (!status.confirmed).then(|| "nothing starts without one".to_owned())
+    (!status.confirmed).then(|| "only the local tasks of each server start without one".to_owned())
 }
 
 /// Adds the current health findings to a status reply, followed by the stored open problems.
