@@ -56,7 +56,7 @@ pub(crate) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) ->
 }
 
 /// Returns the most recently dequeued task that had this name.
-fn find_dequeued(view: &impl View, access: &Access, task: &TaskRef) -> Option<TaskId> {
+pub(crate) fn find_dequeued(view: &impl View, access: &Access, task: &TaskRef) -> Option<TaskId> {
     let TaskRef::Name { namespace, name } = task else { return None };
     let (from, to) = keys::Listed::with(TaskList::Terminated).with(Some(namespace.as_str())).all();
     let newest = view.scan_back(Table::Lists, &from, &to, DEQUEUED_TASKS_SEARCHED).or_stop();

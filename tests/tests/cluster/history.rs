@@ -81,6 +81,14 @@ fn backfill_leaves_out_finished_occurrences_whose_runs_are_deleted() {
         ensure!(made.stderr.contains("left out: 3"), "{}", made.stderr);
         let repeated = cluster.json(&backfill("2023-06-01T00:00Z", &["a", "--repeat"])).await?;
         ensure!(rows(&repeated)?.len() == 4, "{repeated}");
+
+        // A task that was removed by mistake comes back with a new id, and without its outcomes.
+        cluster.cli_ok(&["dequeue", "a"]).await?;
+        enqueue_yearly(cluster, "a", &["--sample", "ok"]).await?;
+        let refused = cluster.cli(&backfill("2022-06-01T00:00Z", &["a"])).await?;
+        ensure!(refused.code != 0 && refused.stderr.contains("dequeued task 1"), "{refused}");
+        cluster.cli_ok(&["backfill", "a", "--from", "2023-06-01T00:00Z", "--to", "2024-06-01T00:00Z"]).await?;
+        cluster.cli_ok(&backfill("2022-06-01T00:00Z", &["a", "--repeat"])).await?;
         Ok(())
     });
 }

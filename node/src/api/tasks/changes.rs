@@ -13,11 +13,12 @@ use crate::{state, status};
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::call::Call;
 use sched_core::command::{Command, DueOccurrences, Reply};
+use sched_core::history::outcomes::outcome_at;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, StagedView, View, read_record};
-use sched_core::task::{NextRun, Policy, PolicySpec, Task, TaskStatus, compile_schedule, validate};
+use sched_core::task::{NextRun, OccurrenceOutcome, Policy, PolicySpec, Task, TaskStatus, compile_schedule, validate};
 use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
@@ -380,13 +381,11 @@ pub(crate) async fn backfill(api: &CallerApi, mut call: v1::BackfillRequest) -> 
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
     let compute = move |api: &CallerApi, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
         let recurrence = compile_schedule(&seen.task.spec, &*api.zones)?;
-        Ok(Command::Backfill {
-            task: TaskRef::Id(seen.id),
-            generation: seen.status.generation,
-            times: plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?,
-            at_once,
-            repeat,
-        })
+        let times = plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?;
+        if !repeat {
+            reject_if_run_by_predecessor(api, seen.task, &times)?;
+        }
+        Ok(Command::Backfill { task: TaskRef::Id(seen.id), generation: seen.status.generation, times, at_once, repeat })
     };
     if !call.dry_run {
         return on_wire(&propose_with_retry(api, &context, task, Call::Backfill, false, compute).await?);
@@ -404,6 +403,21 @@ pub(crate) async fn backfill(api: &CallerApi, mut call: v1::BackfillRequest) -> 
         planned.run = None;
     }
     Ok(reply)
+}
+
+/// Refuses occurrences that a dequeued task of the same name has finished. A task that is removed and created again has none of the old
+/// outcomes, so `apply` would not leave these occurrences out.
+fn reject_if_run_by_predecessor(api: &CallerApi, task: Task, times: &[Timestamp]) -> Result<(), Rejection> {
+    let view = api.replica.view();
+    let name = TaskRef::Name { namespace: task.spec.namespace, name: task.spec.name.unwrap_or_default() };
+    if let Some(old) = reads::find_dequeued(&view, &api.caller.access, &name)
+        && let Some(at) =
+            times.iter().rfind(|at| outcome_at(&view, old, **at).or_stop() == Some(OccurrenceOutcome::Finished))
+    {
+        let problem = format!("the dequeued task {old} of this name has run for {at}; begin later, or add --repeat");
+        return Err(Rejection::invalid("from", problem));
+    }
+    Ok(())
 }
 
 /// Applies commands to staged tables for a dry run, ignoring their request keys. Returns the reply to the last command.
