@@ -252,7 +252,7 @@ rows! {
     ACTION_KEEP_PROCESSES "action.keep_processes" "" Flag of COMMAND => Flag(Command.keep_processes),
         "Keep processes running that CMD leaves behind, such as a service that it has restarted [default: they are killed]";
     ACTION_LIKE_CRON "action.like_cron" "" Flag of COMMAND => Flag(Command.like_cron),
-        "Judge CMD as cron does: output is mailed, and announced when it begins, unless MAILTO is empty; without output, any exit code is a success";
+        "Judge CMD as cron does: output is mailed, and announced when it begins, unless MAILTO is empty; without output, only the exit codes 126 and 127 fail";
     ACTION_REPLACES "action.replaces" "ORIGINAL" Text of COMMAND => Optional(Command.replaces),
         "Set by a take-over: the timer or crontab line to which CMD gives way while it is active";
     ACTION_IMAGE "action.image" "IMAGE" Text => Text(Container.image),

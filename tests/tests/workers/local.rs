@@ -70,7 +70,7 @@ fn local_task_starts_without_the_cluster_and_reaches_the_history() {
 }
 
 #[test]
-fn command_like_cron_fails_by_its_exit_code_only_if_it_prints() {
+fn command_like_cron_fails_by_its_exit_code_only_if_it_prints_or_cannot_start() {
     scenario(Plan::nodes(1), Duration::from_secs(120), async |cluster| {
         for (script, variable, state) in [
             ("grep fatal /dev/null", "A=b", "FINISHED"),
@@ -79,6 +79,11 @@ fn command_like_cron_fails_by_its_exit_code_only_if_it_prints() {
             ("echo no space; exit 1", "MAILTO=", "FAILED"),
             ("ls /nowhere 2>/dev/null && echo found", "A=b", "FINISHED"),
             ("exit 75", "A=b", "FINISHED"),
+            ("/nowhere >/dev/null 2>&1", "A=b", "FAILED"),
+            ("/etc/passwd >/dev/null 2>&1", "A=b", "FAILED"),
+            ("command -v nowhere >/dev/null && nowhere", "A=b", "FINISHED"),
+            ("type nowhere >/dev/null 2>&1 && nowhere", "A=b", "FINISHED"),
+            ("/nowhere --type full >/dev/null 2>&1", "A=b", "FAILED"),
             ("kill -9 $$", "A=b", "FAILED"),
         ] {
             let argv = ["/bin/sh", "-c", script].map(str::to_owned);

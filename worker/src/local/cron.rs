@@ -66,13 +66,17 @@ pub(crate) async fn apply_rule(job: &Job, result: &mut RunResult, store: &Arc<Ou
     let Action::Command(action) = &job.action else { return };
     let has_output = !result.output_tail.trim_ascii().is_empty();
     let is_news = has_output && action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
+    // A shell exits with these codes if a program is missing or not executable. But dash 0.5 also returns 127 from `command -v` and `type`,
+    // with which healthy lines test whether their program is installed.
+    let has_guard = action.argv.iter().any(|script| script.contains("command -v") || script.starts_with("type "));
+    let cannot_start = matches!(result.exit_code, Some(126 | 127)) && !has_guard;
     match &result.verdict {
         _ if !action.like_cron => {}
         Verdict::Success if is_news => result.verdict = Verdict::Printed,
         // Healthy lines end with all kinds of codes: `grep` with 1, `ls` with 2, `systemctl is-active` with 3, `timeout` with 124. A command
         // that was killed or could not start has another reason.
         Verdict::Failure { reason } | Verdict::Snooze { reason, .. }
-            if !has_output && reason.starts_with("exit code") =>
+            if !has_output && !cannot_start && reason.starts_with("exit code") =>
         {
             result.verdict = Verdict::Success
         }
