@@ -328,7 +328,7 @@ impl<'a> Crontab<'a> {
         let expression = translate_expression(self.dialect, &format!("{zone}{}", line.schedule), self.context);
         let mut action = convert_command(&command, user, self.environment(line, &mut draft), &mut draft);
         action.stdin = stdin.into();
-        action.like_cron = quiet.is_none();
+        action.like_cron = quiet.is_none() && !shell::logs_errors(&command);
         draft.left_out.extend(quiet.map(|_| "the mail after a failure".to_owned()));
         draft.finish("crontab", expression, Action::Command(action), self.context)
     }

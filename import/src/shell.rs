@@ -91,6 +91,15 @@ pub(crate) fn skips_if_locked(line: &str) -> bool {
     step.runs(&["run-one"]) || step.runs(&["flock"]) && step.words.get(1).is_some_and(is_flag) && has_fixed_lock
 }
 
+/// Whether a line sends its errors to a log file, so that only its exit code can show a failure. Lines with a test, a search or a lock do
+/// not count, because their healthy runs end with other codes than 0, too.
+pub(crate) fn logs_errors(line: &str) -> bool {
+    line.contains("2>")
+        && line.replace("2>&1", "").contains('>')
+        && !line.contains("/dev/null")
+        && !split_steps(line).iter().any(|step| step.is_test() || step.runs(&["grep", "flock", "run-one"]))
+}
+
 /// Builds a task name from a command's program and first arguments. It ignores preparations such as `cd`, wrappers such as `nice`, options,
 /// numbers and redirections.
 pub(crate) fn name_from_command(command: &str) -> String {

@@ -101,9 +101,13 @@ async fn second_import_names_the_settings_that_it_overwrites() {
 
 #[tokio::test]
 async fn plan_marks_jobs_that_redirect_their_errors() {
-    for (job, is_marked) in
-        [("a >> log 2>&1", true), ("a 2>/dev/null", true), ("a &>log", true), ("a >/dev/null", false), ("a", false)]
-    {
+    for (job, is_marked) in [
+        ("test -x a && a >> log 2>&1", true),
+        ("a 2>/dev/null", true),
+        ("a &>log", true),
+        ("a >/dev/null", false),
+        ("a", false),
+    ] {
         let plan = import("--user ann", format!("@daily {job}\n").as_bytes()).await.expect_success();
         assert_eq!(plan.contains("--unset action.like_cron"), is_marked, "{plan}");
     }
@@ -129,5 +133,20 @@ async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
         assert_contains_all(&screen, &["ann~resting is paused", "Dequeue ann~surplus? [y/N]"]);
         let tasks = run_ok(&cluster, "export").await;
         assert_eq!((tasks.contains("ann~resting"), tasks.contains("ann~surplus")), (true, is_kept), "{tasks}");
+    }
+}
+
+#[tokio::test]
+async fn job_that_logs_its_errors_is_judged_by_its_exit_code() {
+    for (job, keeps_rule_of_cron) in [
+        ("cd /srv && a >> log 2>&1", false),
+        ("a 2>>errors", false),
+        ("a >> log", true),
+        ("a 2>&1", true),
+        ("a >/dev/null 2>&1", true),
+        ("flock -n /run/a a >> log 2>&1", true),
+    ] {
+        let tasks = import("--user ann -o yaml", format!("@daily {job}\n").as_bytes()).await.expect_success();
+        assert_eq!(tasks.contains("like_cron: true"), keeps_rule_of_cron, "{tasks}");
     }
 }
