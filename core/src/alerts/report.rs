@@ -91,8 +91,10 @@ pub enum Incident {
     Asks { step: String, prompt: String, key: Option<String>, until: Timestamp },
     /// The step asks no longer. `by` is the caller that has answered, or empty.
     Answered { run: RunId, by: String, is_no: bool },
-    /// A job has lost its schedule at this time, usually through a deployment.
-    Unscheduled(Timestamp),
+    /// A job has lost its schedule, usually through a deployment.
+    Unscheduled,
+    /// A job has its schedule back, and had none between these times.
+    Rescheduled(Timestamp, Timestamp),
 }
 
 /// The details that a report stores about an ended or lost run.
@@ -150,6 +152,7 @@ impl Report {
     pub fn backfill_range(&self) -> Option<(Timestamp, Timestamp)> {
         match &self.incident {
             Incident::Missed { range, can_backfill: true } => Some((range.first, range.last)),
+            Incident::Rescheduled(from, to) => Some((*from, *to)),
             _ => None,
         }
     }

@@ -307,8 +307,8 @@ impl Display for Incident {
             CallsSettled(reason) => write!(f, "has no more failed calls with the cause {}.", cause_title(reason)),
             Orphaned(reason) => write!(f, "runs no more: {reason}."),
             Recovered(run) => write!(f, "has recovered: it {run}"),
-            Unscheduled(at) => write!(f, "has had no schedule since {at}."),
-            RunsAgain => write!(f, "is scheduled again."),
+            Unscheduled => write!(f, "has lost its schedule."),
+            RunsAgain | Rescheduled(..) => write!(f, "is scheduled again."),
             Served => write!(f, "no longer waits for a worker."),
             NoLongerSlow => write!(f, "no longer has a run that takes too long."),
             Delivered => write!(f, "accepts notifications again."),
@@ -386,8 +386,8 @@ impl Report {
             (Incident::CallsFailed { cause, .. }, Some(id)) => {
                 format!("mend the cause, and retry these calls: `schedcli retry {} --cause {cause:08x}`", id.task)
             }
-            (Incident::Unscheduled(_), _) => format!(
-                "deploy the job with its schedule again, and `schedcli backfill` the gap; or run `schedcli dismiss missed:{}`",
+            (Incident::Unscheduled, _) => format!(
+                "deploy the job with its schedule again, or run `schedcli dismiss missed:{}`",
                 self.name.as_deref().unwrap_or_default()
             ),
             (Incident::Asks { step, .. }, Some(id)) => {

@@ -297,13 +297,19 @@ fn job_changes_once_all_workers_that_know_it_agree() {
 fn job_that_loses_its_schedule_has_a_problem_until_the_schedule_is_back_or_the_job_is_gone() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
+        let hook = sched_tests::hook::Hook::start_as_default(cluster).await?;
         let scheduled = json!([periodic("shop.a", "@daily")]);
         let manual = json!([{"name": "shop.a", "schedule": {"manual": true}, "action": {"queue": "periodic"}}]);
         let has_problem = async || anyhow::Ok(cluster.cli_ok(&["status"]).await?.contains("missed:shop.a"));
         for (version, tasks, expected) in [("1", &scheduled, false), ("2", &manual, true), ("1", &scheduled, false)] {
             put_app(node, version, tasks).await?.json()?;
             ensure!(has_problem().await? == expected, "version {version}");
+            if expected {
+                hook.wait_for_problem("opened missed:shop.a", crate::alerts::MESSAGE_TIMEOUT).await?;
+            }
         }
+        let closed = hook.wait_for_problem("closed missed:shop.a", crate::alerts::MESSAGE_TIMEOUT).await?.body;
+        ensure!(closed.to_string().contains("schedcli backfill 1 --from"), "{closed}");
         cluster.cli_ok(&["backfill", "shop.a", "--from", "2026-01-01T00:00Z", "--to", "2026-01-02T12:00Z"]).await?;
         ensure!(cluster.count(&["runs", "shop.a"]).await? > 0, "the gap can be filled after the rollback");
         put_app(node, "2", &manual).await?.json()?;

@@ -179,7 +179,11 @@ impl ApplyContext<'_> {
         let report = Report::for_task(&self.staged, task, incident)?;
         let id = ProblemId::for_lost_schedule(&status.namespace, report.name.as_deref().unwrap_or_default());
         match report.incident {
-            Incident::Unscheduled(_) => self.open_problem(id, |_| report),
+            Incident::Unscheduled => self.open_problem(id, |_| report),
+            Incident::RunsAgain => {
+                let gap = Problem::read(&self.staged, &id)?.map(|open| Incident::Rescheduled(open.since, self.now()));
+                self.close_problem(&id, gap)
+            }
             ending => self.close_problem(&id, ending),
         }
     }

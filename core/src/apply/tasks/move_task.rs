@@ -75,7 +75,7 @@ pub(crate) fn reschedule(
         status.occurrences = 0;
         ctx.report_job_schedule(id, status, Incident::RunsAgain)?;
     } else if status.kind == ScheduleKind::Periodic && *schedule == Schedule::Manual {
-        ctx.report_job_schedule(id, status, Incident::Unscheduled(ctx.now()))?;
+        ctx.report_job_schedule(id, status, Incident::Unscheduled)?;
     }
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
