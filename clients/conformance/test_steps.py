@@ -344,6 +344,17 @@ def test_retry_repeats_only_the_failed_steps_and_subtasks(app: Application) -> N
     timed_out.step("brief", "open")
 
 
+def test_status_counts_only_the_calls_that_still_count_as_failed(app: Application) -> None:
+    app.start_worker()
+    calls = [Call(app, tag, GIVE_UP_ONCE) for tag in "abc"]
+    for call in calls:
+        call.failure()
+    calls[0].post("retry")
+    calls[0].result()
+    problems = [str(problem) for problem in app.cluster.api("GET", "/status")["problems"]]
+    assert any(f"{app.name}.steps" in problem and "has 2 failed calls" in problem for problem in problems), problems
+
+
 def test_failed_subtask_reaches_on_failure_like_any_call(app: Application) -> None:
     app.settings["hooks"] = True
     app.start_worker()

@@ -13,8 +13,9 @@ use sched_core::access::Access;
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::Incident;
 use sched_core::command::Command;
+use sched_core::jobs::calls::FailureCause;
 use sched_core::run::RunState;
-use sched_core::tables::{View, keys};
+use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::validate;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, StorageFault};
@@ -40,9 +41,16 @@ pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
     for (kind, count) in ProblemKind::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
         let mut found = Vec::new();
         for namespace in &namespaces {
-            for problem in
+            for mut problem in
                 Problem::scan(view, keys::Problem::with(kind as u8).matching(*namespace), SCANNED_PER_KIND_MAX)?
             {
+                // The report is that of the newest failure. Calls may have been retried or dismissed since.
+                if let (Some(task), Incident::CallsFailed { cause, count, .. }) =
+                    (problem.report.task, &mut problem.report.incident)
+                {
+                    *count =
+                        read_record(view, &Key::FailureCause(task, *cause))?.map_or(0, |now: FailureCause| now.count);
+                }
                 let is_visible = match problem.report.task {
                     Some(task) => access.can_access_task(view, &problem.id.namespace, task)?,
                     None => access.can_access_namespace(&problem.id.namespace),
