@@ -120,8 +120,8 @@ async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
     let all = b"# Resting\n@yearly a\n\n# Surplus\n@yearly b\n";
     run_with_input(&cluster, &line, all).await.expect_success();
     run_ok(&cluster, "pause ann~resting").await;
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "@yearly c\n").unwrap();
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(file.path(), "@yearly c\n").expect("writable");
     let line = line.replace(" - ", &format!(" {} ", file.path().display()));
     let plain = command(&cluster.endpoint_list(), &line);
     for (reply, is_kept) in [(b"n\n", true), (b"y\n", false)] {
