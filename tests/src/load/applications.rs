@@ -1,8 +1,9 @@
 //! Callers and workers of the job libraries during faults. `clients/conformance/chaos_load.py` runs and checks them.
 
-use crate::{Cluster, binaries};
-use anyhow::{Context, Result};
+use crate::{Cluster, binaries, eventually};
+use anyhow::{Context, Result, ensure};
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
@@ -11,7 +12,8 @@ use tokio::process::{Child, Command};
 pub struct Applications(Child);
 
 impl Applications {
-    /// Starts the load, with the addresses of all nodes, spare ones included.
+    /// Starts the load, with the addresses of all nodes, spare ones included. Returns when both libraries have run a job: their start
+    /// saturates a small machine, and a fault at that time would meet workers whose heartbeats are late already.
     ///
     /// # Errors
     /// The cluster creates no token, or Python is not set up.
@@ -27,7 +29,13 @@ impl Applications {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();
-        Ok(Self(child.context("starting Python; `scripts/setup.sh client` installs it")?))
+        let child = child.context("starting Python; `scripts/setup.sh client` installs it")?;
+        eventually("both libraries run jobs", Duration::from_secs(60), async || {
+            ensure!(["python", "typescript"].iter().all(|library| cluster.file(library).join("events").exists()));
+            Ok(())
+        })
+        .await?;
+        Ok(Self(child))
     }
 
     /// Ends the load, waits for its jobs, and returns the violations.
