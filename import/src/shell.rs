@@ -97,7 +97,8 @@ pub(crate) fn logs_errors(line: &str) -> bool {
     line.contains("2>")
         && line.replace("2>&1", "").contains('>')
         && !line.contains("/dev/null")
-        && !split_steps(line).iter().any(|step| step.is_test() || step.runs(&["grep", "flock", "run-one"]))
+        && !split_steps(line).iter().any(Step::is_test)
+        && !["grep ", "flock ", "run-one "].iter().any(|program| line.contains(program))
 }
 
 /// Builds a task name from a command's program and first arguments. It ignores preparations such as `cd`, wrappers such as `nice`, options,

@@ -309,7 +309,8 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
     let common = match jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL)).map(String::as_str) {
         Some("crontab") => {
             "As under cron, what a job prints is news: it is mailed, and your channels get it once.\n\
-             An exit code without output is no failure, unless errors go to a log file. Commands also get USER and SCHED_*.\n"
+             An exit code without output is no failure, unless errors go to a log file or the program cannot start.\n\
+             Commands also get USER and SCHED_*.\n"
         }
         Some("systemd") => {
             "Each task starts its service through systemd, on the machine that has it. Services get no TRIGGER_*.\n"

@@ -144,7 +144,8 @@ async fn job_that_logs_its_errors_is_judged_by_its_exit_code() {
         ("a >> log", true),
         ("a 2>&1", true),
         ("a >/dev/null 2>&1", true),
-        ("flock -n /run/a a >> log 2>&1", true),
+        ("nice flock -n /run/a a >> log 2>&1", true),
+        ("pgrep b && a >> log 2>&1", true),
     ] {
         let tasks = import("--user ann -o yaml", format!("@daily {job}\n").as_bytes()).await.expect_success();
         assert_eq!(tasks.contains("like_cron: true"), keeps_rule_of_cron, "{tasks}");

@@ -82,7 +82,7 @@ fn command_like_cron_fails_by_its_exit_code_only_if_it_prints_or_cannot_start() 
             ("/nowhere >/dev/null 2>&1", "A=b", "FAILED"),
             ("/etc/passwd >/dev/null 2>&1", "A=b", "FAILED"),
             ("command -v nowhere >/dev/null && nowhere", "A=b", "FINISHED"),
-            ("type nowhere >/dev/null 2>&1 && nowhere", "A=b", "FINISHED"),
+            ("cd / && type nowhere >/dev/null 2>&1 && nowhere", "A=b", "FINISHED"),
             ("/nowhere --type full >/dev/null 2>&1", "A=b", "FAILED"),
             ("kill -9 $$", "A=b", "FAILED"),
         ] {

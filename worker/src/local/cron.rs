@@ -68,7 +68,8 @@ pub(crate) async fn apply_rule(job: &Job, result: &mut RunResult, store: &Arc<Ou
     let is_news = has_output && action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
     // A shell exits with these codes if a program is missing or not executable. But dash 0.5 also returns 127 from `command -v` and `type`,
     // with which healthy lines test whether their program is installed.
-    let has_guard = action.argv.iter().any(|script| script.contains("command -v") || script.starts_with("type "));
+    let has_guard =
+        action.argv.iter().any(|script| script.contains("command -v") || script.split(' ').any(|word| word == "type"));
     let cannot_start = matches!(result.exit_code, Some(126 | 127)) && !has_guard;
     match &result.verdict {
         _ if !action.like_cron => {}
