@@ -82,7 +82,7 @@ impl v1::WatchGone {
 impl v1::StatusReply {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
         let state = if self.confirmed { State(self.state()).to_string() } else { "NO QUORUM".to_owned() };
-        out.add("state", "`RUNNING`, `SHUTDOWN`, or `NO QUORUM`: then no task is started.", state);
+        out.add("state", "`RUNNING`, `SHUTDOWN`, or `NO QUORUM`: then only local tasks start.", state);
     }
 }
 
