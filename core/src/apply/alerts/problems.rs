@@ -178,13 +178,13 @@ impl ApplyContext<'_> {
         }
         let report = Report::for_task(&self.staged, task, incident)?;
         let id = ProblemId::for_lost_schedule(&status.namespace, report.name.as_deref().unwrap_or_default());
-        match report.incident {
-            Incident::Unscheduled => self.open_problem(id, |_| report),
-            Incident::RunsAgain => {
-                let gap = Problem::read(&self.staged, &id)?.map(|open| Incident::Rescheduled(open.since, self.now()));
-                self.close_problem(&id, gap)
-            }
-            ending => self.close_problem(&id, ending),
+        // A dequeued job can have the same name as a newer one.
+        let own = Problem::read(&self.staged, &id)?.filter(|open| open.report.task == Some(task));
+        match (report.incident.clone(), own) {
+            (Incident::Unscheduled, _) => self.open_problem(id, |_| report),
+            (_, None) => Ok(()),
+            (Incident::RunsAgain, Some(open)) => self.close_problem(&id, Incident::Rescheduled(open.since, self.now())),
+            (ending, _) => self.close_problem(&id, ending),
         }
     }
 
