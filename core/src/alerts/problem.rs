@@ -11,10 +11,11 @@ use crate::alerts::report::{Incident, Report};
 use crate::config::Config;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
-use crate::ids::TaskId;
+use crate::history::ledger::MissedRange;
+use crate::ids::{RunId, TaskId};
 use crate::run::Run;
 use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
-use crate::run::reason::{Cause, RunReason};
+use crate::run::reason::{Cause, NoRunReason, RunReason};
 use crate::tables::{Key, Table, View, decode_record, read_record};
 use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
@@ -33,6 +34,8 @@ const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 /// How long a problem of a local task is not announced if it may only reflect a lack of contact. The worker has usually run the task, and
 /// its report closes the problem.
 const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
+/// How long a worker that has returned gets to report such runs.
+const RETURN_WAIT_MS: i64 = 5000;
 
 /// The kinds of problems, worst first. The discriminants are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, IntoStaticStr, VariantArray)]
@@ -264,12 +267,33 @@ impl Problem {
         may_have_run && self.receivers.is_empty() && now.millis_since(self.since).abs() < OFFLINE_REPORT_WAIT_MS
     }
 
+    /// Whether starts were missed for lack of a worker that is still away, or has only just returned. It may have run them, and its absence
+    /// has an alert of its own.
+    fn awaits_worker(&self, view: &impl View, task: TaskId, now: Timestamp) -> Result<bool, StorageFault> {
+        let Incident::Missed { range: MissedRange { reason: NoRunReason::Unserved(number), .. }, .. } =
+            self.report.incident
+        else {
+            return Ok(false);
+        };
+        let waited: Option<Run> = read_record(view, &Key::Run(RunId::new(task, number)))?;
+        Ok(self.receivers.is_empty()
+            && waited.is_some_and(|run| {
+                run.state.is_ready()
+                    || run.attempts.last().is_some_and(|last| now.millis_since(last.assigned_at) < RETURN_WAIT_MS)
+            }))
+    }
+
     pub(crate) fn due_announcement(&self, view: &impl View, now: Timestamp) -> Result<Announcement, StorageFault> {
         let namespace = &self.id.namespace;
         let mut receivers = match self.report.task {
             None => find_receivers(view, namespace, &[])?,
             Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task))? {
-                Some(status) if status.is_local() && self.awaits_offline_report(now) => Vec::new(),
+                Some(status)
+                    if status.is_local()
+                        && (self.awaits_offline_report(now) || self.awaits_worker(view, task, now)?) =>
+                {
+                    Vec::new()
+                }
                 Some(status) => find_receivers(view, namespace, &status.policy.notify)?,
                 None => self.receivers.clone(),
             },

@@ -220,7 +220,7 @@ impl Display for NoRunReason {
             Overlap(run) => write!(f, "run {run} has not ended, and the overlap policy is skip"),
             OneQueued => write!(f, "one run is already waiting, and the overlap policy is queue-one"),
             Unserved(run) => {
-                write!(f, "run {run} still waits for a worker; it may overlap, but the missed-run policy is skip")
+                write!(f, "run {run} was still waiting for a worker")
             }
             UpstreamDeleted(task) => write!(f, "task {task} no longer exists"),
             UpstreamRunsOnce(task) => write!(f, "task {task} runs only once"),

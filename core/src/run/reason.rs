@@ -222,7 +222,7 @@ pub enum NoRunReason {
     Overlap(u64),
     /// The overlap policy is `queue-one`, and another run is already waiting.
     OneQueued,
-    /// The run with this number is still waiting for a worker, and the task's missed-run policy is `skip`.
+    /// The run with this number is still waiting for a worker.
     Unserved(u64),
     /// This upstream task no longer exists.
     UpstreamDeleted(TaskId),

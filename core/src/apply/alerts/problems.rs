@@ -121,17 +121,24 @@ impl ApplyContext<'_> {
         self.close_problem(&ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task), Incident::RunsAgain)
     }
 
-    /// Opens a problem for a task that has missed occurrences unintentionally.
+    /// Opens a problem for a task that has missed occurrences unintentionally. An open problem is extended, so that one backfill covers
+    /// the whole gap.
     pub(crate) fn report_missed(
         &mut self,
         task: TaskId,
         status: &TaskStatus,
         range: &MissedRange,
     ) -> Result<(), StorageFault> {
+        let mut range = range.clone();
+        let open = Problem::read(&self.staged, &ProblemId::new(ProblemKind::Missed, &status.namespace, task))?;
+        if let Some(Incident::Missed { range: earlier, can_backfill: true }) = open.map(|open| open.report.incident) {
+            range.first = range.first.min(earlier.first);
+            range.count = range.count.saturating_add(earlier.count);
+        }
         let incident = if status.is_orphan {
-            Incident::Orphaned(range.reason.clone())
+            Incident::Orphaned(range.reason)
         } else {
-            Incident::Missed { range: range.clone(), can_backfill: status.kind == ScheduleKind::Periodic }
+            Incident::Missed { range, can_backfill: status.kind == ScheduleKind::Periodic }
         };
         let report = Report::for_task(&self.staged, task, incident)?;
         self.open_task_problem(ProblemKind::Missed, task, status, report)

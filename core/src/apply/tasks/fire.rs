@@ -6,6 +6,7 @@ use crate::alerts::report::Incident;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
 use crate::command::{FireItem, Reply};
+use crate::history::ledger::MissedRange;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunOrigin;
@@ -119,7 +120,8 @@ fn fire_task(
         let is_held_up = status.is_held_up_by_backfill(*at);
         status.last_scheduled = Some(*at);
         let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
-        let outage = *at < leader_since && !late;
+        // An occurrence without a leader is only late, unless it would have been dropped with a leader too.
+        let outage = *at < leader_since && !late && unserved.is_none();
         let origin =
             if late && status.kind == ScheduleKind::Periodic { RunOrigin::CatchUp } else { RunOrigin::Scheduled };
         let mut new = NewRun { origin, scheduled_at: *at, ..NewRun::default() };
@@ -129,6 +131,14 @@ fn fire_task(
         let is_spared = is_held_up || new.origin.yields();
         status.held_up_at = status.held_up_at.filter(|_| is_spared);
         if let Some(reason) = reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared, unserved) {
+            if let Some(run) = unserved.filter(|_| status.is_local()) {
+                let missed = MissedRange::single(*at, NoRunReason::Unserved(run));
+                // The next call counts the occurrence again.
+                status.occurrences -= 1;
+                ctx.record_missed_occurrences(id, &mut status, &missed)?;
+                ctx.report_missed(id, &status, &missed)?;
+                continue;
+            }
             // A task whose run never ends gets no new run that could close this problem.
             if matches!(reason, NoRunReason::Overlap(_))
                 && status.recent.missed_at.is_some_and(|at| at != ctx.now())
@@ -153,15 +163,15 @@ fn fire_task(
     Ok(())
 }
 
-/// Looks for a run that has waited too long for a worker, and returns its run number. The caller then skips new occurrences. This applies
-/// only to tasks that behave like cron jobs: their runs may overlap, and missed runs are skipped.
+/// Looks for a run that has waited too long for a worker, and returns its run number. It looks only at two kinds of task:
 ///
-/// Without this check, runs would pile up while their machine is down, and would all start together when the machine comes back.
+/// - A task that behaves like a cron job gets no further runs. They would pile up while its machine is down, and all start together.
+/// - A local task waits only for its machine, so the occurrences that it loses meanwhile count as missed, and are announced.
 fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) -> Result<Option<u64>, HandlerError> {
     let is_like_cron = status.kind == ScheduleKind::Periodic
         && status.policy.task_overlap() == OverlapPolicy::Allow
         && status.policy.missed == MissedRunPolicy::Skip;
-    if !is_like_cron {
+    if !is_like_cron && !status.is_local() {
         return Ok(None);
     }
     let now = ctx.meta.backlog_start_or_now(ctx.now());
@@ -183,7 +193,7 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
 ///
 /// The overlap policy can skip the occurrence only if `may_drop` is set. The caller sets `may_drop` only if the task already had a run
 /// before this `Fire` command. So if one command creates several catch-up runs, they wait for each other instead of being skipped, whatever
-/// the policy is. The overlap policy also never skips an occurrence that became due while there was no leader.
+/// the policy is.
 fn reason_to_skip(
     status: &TaskStatus,
     origin: &RunOrigin,
@@ -199,7 +209,7 @@ fn reason_to_skip(
         OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {
             Some(NoRunReason::OneQueued)
         }
-        OverlapPolicy::Allow => unserved.map(NoRunReason::Unserved),
+        OverlapPolicy::Allow if status.policy.missed == MissedRunPolicy::Skip => unserved.map(NoRunReason::Unserved),
         _ => None,
     }
 }
