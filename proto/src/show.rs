@@ -185,6 +185,12 @@ pub fn format_number(number: u64) -> String {
     }
 }
 
+/// Formats a count with its noun, such as `3 runs`. The plural just adds `s`.
+pub fn format_count(of: u64, thing: &str) -> String {
+    let plural = if of == 1 { "" } else { "s" };
+    format!("{} {thing}{plural}", format_number(of))
+}
+
 /// Writes an amount of memory: `1.5 MiB`.
 pub fn format_memory(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1_u32 << 20))

@@ -7,6 +7,7 @@ use crate::table::Table;
 use crate::view::time::{ZONES, localize_instants, now};
 use crate::{machine, output};
 use sched_import::{Comparison, Context, JobComparison, LogComparer};
+use sched_proto::show::{format_count, format_number};
 use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 
@@ -53,23 +54,24 @@ fn read_log(mut log: impl BufRead, comparer: &mut LogComparer<'_>) -> io::Result
 }
 
 fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> String {
-    let sum = |count: fn(&JobComparison) -> usize| comparison.jobs.iter().map(count).sum::<usize>();
+    let sum = |count: fn(&JobComparison) -> usize| comparison.jobs.iter().map(count).sum::<usize>() as u64;
     let mut text = localize_instants(&format!("From {} to {}:\n", comparison.from, comparison.until), zone);
-    text += &format!("the same {}", count_of(sum(|job| job.same), "start"));
-    text += &format!("; {system} missed {}", group_digits(sum(|job| job.missed)));
+    text += &format!("the same {}", format_count(sum(|job| job.same), "start"));
+    text += &format!("; {system} missed {}", format_number(sum(|job| job.missed)));
     if comparison.reboots > 0 {
-        let missed = group_digits(sum(|job| job.missed_during_reboots));
-        text += &format!(", {missed} of them during {}", count_of(comparison.reboots, "reboot"));
+        let missed = format_number(sum(|job| job.missed_during_reboots));
+        text += &format!(", {missed} of them during {}", format_count(comparison.reboots as u64, "reboot"));
     }
     text += &match sum(|job| job.extra) {
         0 => "\n".to_owned(),
-        extra => format!("; {system} made {} that sched would not\n", count_of(extra, "start")),
+        extra => format!("; {system} made {} that sched would not\n", format_count(extra, "start")),
     };
     let differs = |job: &&JobComparison| job.missed + job.extra > 0;
     if comparison.jobs.iter().any(|job| differs(&job)) {
         let mut table = Table::new(&["TASK", "SAME", "MISSED", "IN REBOOTS", "ONLY THERE", "FIRST DIFFERENCE"]);
         for job in comparison.jobs.iter().filter(differs) {
-            let counts = [job.same, job.missed, job.missed_during_reboots, job.extra].map(group_digits);
+            let counts =
+                [job.same, job.missed, job.missed_during_reboots, job.extra].map(|count| format_number(count as u64));
             let first = job.first_missed_at.iter().chain(&job.first_extra_at).min();
             let first = first.map(|at| localize_instants(at, zone));
             table.add_row(std::iter::once(job.name.clone()).chain(counts).chain(first));
@@ -80,30 +82,18 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
         text += "\nLogged, but not imported:\n";
     }
     for (job, starts) in &comparison.not_imported {
-        text += &format!("  {job}: {}\n", count_of(*starts, "start"));
+        text += &format!("  {job}: {}\n", format_count(*starts as u64, "start"));
     }
     if comparison.lines_of_other_hosts > 0 {
-        let lines = count_of(comparison.lines_of_other_hosts, "line");
+        let lines = format_count(comparison.lines_of_other_hosts as u64, "line");
         text += &format!("\nLeft out: {lines} of other hosts than {}\n", comparison.host);
     }
     if comparison.lines_outside_month > 0 {
-        let lines = count_of(comparison.lines_outside_month, "line");
+        let lines = format_count(comparison.lines_outside_month as u64, "line");
         text += &format!("\nLeft out: {lines} outside this period; at most a month is compared\n");
     }
     if comparison.lines_not_understood > 0 {
-        text += &format!("\nNot understood: {}\n", count_of(comparison.lines_not_understood, "line"));
+        text += &format!("\nNot understood: {}\n", format_count(comparison.lines_not_understood as u64, "line"));
     }
     text
-}
-
-/// Formats a count with its noun, for example `1 start` or `2,866 starts`.
-fn count_of(count: usize, noun: &str) -> String {
-    format!("{} {noun}{}", group_digits(count), if count == 1 { "" } else { "s" })
-}
-
-fn group_digits(number: usize) -> String {
-    match number / 1000 {
-        0 => number.to_string(),
-        thousands => format!("{},{:03}", group_digits(thousands), number % 1000),
-    }
 }

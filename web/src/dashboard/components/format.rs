@@ -5,7 +5,7 @@ use askama::filters::HtmlSafe;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use sched_core::time::rewrite_instants;
-pub(crate) use sched_proto::show::format_number;
+pub(crate) use sched_proto::show::{format_count, format_number};
 
 const SECOND_MS: u64 = 1000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
@@ -126,12 +126,6 @@ pub(crate) fn format_duration(ms: u64) -> String {
         HOUR_MS..DAY_MS => two(ms / HOUR_MS, "h", ms % HOUR_MS / MINUTE_MS, "min"),
         _ => two(ms / DAY_MS, "d", ms % DAY_MS / HOUR_MS, "h"),
     }
-}
-
-/// Formats a count with its noun, such as `3 runs`. The plural just adds `s`.
-pub(crate) fn format_count(of: u64, thing: &str) -> String {
-    let plural = if of == 1 { "" } else { "s" };
-    format!("{} {thing}{plural}", format_number(of))
 }
 
 /// Lists the first `shown` names, and says how many more there are.
