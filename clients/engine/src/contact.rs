@@ -35,7 +35,7 @@ const PHASE_THRESHOLDS: [(u32, LeaderContactPhase); 4] = [
 ];
 
 /// Tracks heartbeats and their acknowledgements, to tell how long the leader has been silent.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LeaderContact {
     lease: Duration,
     /// Send time of the last acknowledged heartbeat, or `None` before the first session.
@@ -43,21 +43,11 @@ pub struct LeaderContact {
     has_session: bool,
     /// Sequence number and send time of each unacknowledged heartbeat, oldest first.
     outstanding: VecDeque<(u64, Duration)>,
-    next_seq: u64,
-}
-
-impl Default for LeaderContact {
-    fn default() -> Self {
-        Self::new()
-    }
+    /// Sequence number of the last heartbeat on this stream. The first one has number 1.
+    last_seq: u64,
 }
 
 impl LeaderContact {
-    /// Returns the state before the first session.
-    pub fn new() -> Self {
-        Self { lease: Duration::ZERO, last: None, has_session: false, outstanding: VecDeque::new(), next_seq: 1 }
-    }
-
     /// Records that the leader replied with `Welcome` to the `Hello` that was sent at `sent`. Forgets the heartbeats of earlier streams,
     /// because they will never be acknowledged.
     pub fn on_welcome(&mut self, sent: Duration, lease: Duration) {
@@ -65,24 +55,23 @@ impl LeaderContact {
         self.has_session = true;
         self.last = self.last.max(Some(sent));
         self.outstanding.clear();
-        self.next_seq = 1;
+        self.last_seq = 0;
     }
 
     /// Records that a heartbeat is sent at `now`, and returns its sequence number.
     pub fn on_heartbeat_sent(&mut self, now: Duration) -> u64 {
-        let seq = self.next_seq;
-        self.next_seq += 1;
+        self.last_seq += 1;
         if self.outstanding.len() == UNACKED_HEARTBEATS_MAX {
             self.outstanding.pop_front();
         }
-        self.outstanding.push_back((seq, now));
-        seq
+        self.outstanding.push_back((self.last_seq, now));
+        self.last_seq
     }
 
     /// Records that the leader has acknowledged heartbeat `seq`, and thereby all earlier heartbeats. A sequence number that was never sent
     /// is ignored, and does not extend the lease.
     pub fn on_heartbeat_ack(&mut self, seq: u64) {
-        if seq >= self.next_seq {
+        if seq > self.last_seq {
             return;
         }
         while let Some((sent_seq, sent)) = self.outstanding.front().copied()
@@ -139,7 +128,7 @@ mod tests {
 
     #[test]
     fn contact_phase_depends_on_time_since_last_contact() {
-        let mut contact = LeaderContact::new();
+        let mut contact = LeaderContact::default();
         assert_eq!(contact.phase(secs(100)), LeaderContactPhase::GivenUp);
         assert_eq!(contact.time_to_next_phase(secs(100)), None);
         contact.on_welcome(secs(100), secs(10));
@@ -163,7 +152,7 @@ mod tests {
 
     #[test]
     fn ack_renews_lease_from_heartbeat_send_time() {
-        let mut contact = LeaderContact::new();
+        let mut contact = LeaderContact::default();
         contact.on_welcome(secs(100), secs(10));
         let first = contact.on_heartbeat_sent(secs(102));
         let second = contact.on_heartbeat_sent(secs(104));
@@ -181,7 +170,7 @@ mod tests {
 
     #[test]
     fn ack_of_unsent_or_stale_heartbeat_does_not_renew_lease() {
-        let mut contact = LeaderContact::new();
+        let mut contact = LeaderContact::default();
         contact.on_welcome(secs(100), secs(10));
         contact.on_heartbeat_sent(secs(109));
         contact.on_heartbeat_ack(99);
@@ -195,7 +184,7 @@ mod tests {
 
     #[test]
     fn unacknowledged_heartbeats_are_bounded() {
-        let mut contact = LeaderContact::new();
+        let mut contact = LeaderContact::default();
         contact.on_welcome(secs(0), secs(10));
         for i in 0..1000 {
             contact.on_heartbeat_sent(secs(i));

@@ -251,7 +251,7 @@ impl Engine {
             cluster: None,
             journal,
             renewing: None,
-            contact: LeaderContact::new(),
+            contact: LeaderContact::default(),
             phase: LeaderContactPhase::GivenUp,
             timers: Timers::new(now),
             heartbeat: false,

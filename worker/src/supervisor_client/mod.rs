@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn supervisor_and_engine_compute_same_lease_deadlines() {
         let lease = Lease { since: Duration::from_secs(100), length: Duration::from_secs(10) };
-        let mut contact = LeaderContact::new();
+        let mut contact = LeaderContact::default();
         contact.on_welcome(lease.since, lease.length);
         for (at, phase) in [
             (lease.start_deadline(), LeaderContactPhase::NoStarts),
