@@ -101,7 +101,7 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
         return create_cluster(core, agreement).await;
     }
     if !core.options.join.is_empty() {
-        let cluster = join::find_cluster(core).await?;
+        let cluster = join::find_cluster(core).await;
         return join_cluster(core, cluster).await;
     }
     if core.options.initial_cluster.is_empty() {

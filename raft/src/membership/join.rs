@@ -41,13 +41,13 @@ fn join_addresses(core: &RaftGroup) -> &[String] {
 }
 
 /// Returns the id of the cluster to join. Asks the nodes in the `join` option in turn, until one of them reports a cluster id.
-pub(crate) async fn find_cluster(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
+pub(crate) async fn find_cluster(core: &RaftGroup) -> [u8; 16] {
     loop {
         let mut waiting = Vec::new();
         for address in &core.options.join {
             match call_hello(core, address, 0).await {
                 Ok(reply) => match <[u8; 16]>::try_from(&reply.cluster[..]) {
-                    Ok(cluster) => return Ok(cluster),
+                    Ok(cluster) => return cluster,
                     Err(_) => waiting.push(format!("{address}: belongs to no cluster yet")),
                 },
                 Err(why) => waiting.push(format!("{address}: {why}")),
