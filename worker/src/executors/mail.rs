@@ -49,7 +49,7 @@ const PASSWORD_BYTES_MAX: u64 = 4096;
 const CA_BYTES_MAX: u64 = 1024 * 1024;
 
 /// How the connection to a relay is protected.
-#[derive(clap::ValueEnum, serde::Serialize, serde::Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(clap::ValueEnum, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[serde(rename_all = "lowercase")]
 #[clap(rename_all = "lowercase")]
 pub enum SmtpTls {
