@@ -514,13 +514,11 @@ fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> 
 }
 
 fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
-    let late = run.assigned_at.map(|at| at.millis_since(run.scheduled_at));
-    if let (Some(late), Some(attempt)) = (late, run.attempts.last()) {
-        lines.push(format!(
-            "It was first assigned {} after it was due. Its last worker was {}.",
-            format_approx_duration(u64::try_from(late).unwrap_or(0)),
-            attempt.worker
-        ));
+    if let Some(attempt) = run.attempts.last() {
+        let start = run.late_ms().map_or("started offline".into(), |late| {
+            format!("was first assigned {} after it was due", format_approx_duration(u64::try_from(late).unwrap_or(0)))
+        });
+        lines.push(format!("It {start}. Its last worker was {}.", attempt.worker));
     } else {
         lines.push("It was never assigned to a worker.".to_owned());
     }

@@ -472,6 +472,13 @@ impl Run {
         self.attempts.last().is_some_and(|last| last.token.is_offline())
     }
 
+    /// Returns the delay from the due time to the first assignment. A run that started offline has no such delay, because its assignment
+    /// only records when the worker's report arrived.
+    pub fn late_ms(&self) -> Option<i64> {
+        let is_offline = self.attempts.iter().any(|attempt| attempt.token.is_offline());
+        self.assigned_at.filter(|_| !is_offline).map(|at| at.millis_since(self.scheduled_at))
+    }
+
     /// Returns the upstream run.
     pub fn upstream_run(&self) -> Option<RunId> {
         match self.origin {

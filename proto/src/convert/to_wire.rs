@@ -382,7 +382,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         started_at_unix_ms: started_at.map(Timestamp::as_millis),
         ran_ms,
         ended_at_unix_ms: run.ended_at.map(Timestamp::as_millis),
-        late_ms: run.assigned_at.map(|at| at.millis_since(run.scheduled_at)),
+        late_ms: run.late_ms(),
         worker: run.worker().unwrap_or_default().to_owned(),
         attempts_count: run.attempts_count,
         attempts: run.attempts.iter().map(attempt).collect(),
