@@ -130,6 +130,8 @@ fn schedule_ends_at_its_limits_and_backfill_runs_past_occurrences() {
             Ok(())
         })
         .await?;
+        let page = cluster.nodes[0].http(("GET", "/ui/tasks/daily"), &[], "").await?.body;
+        ensure!(page.contains("Last run") && !page.contains("None yet"), "{page}");
         let line = ["backfill", "daily", "--from", "2026-01-01T00:00Z", "--to", "2999-01-01T00:00Z"];
         let refused = cluster.cli(&line).await?;
         refused.expect_failure(REFUSED, &["to", "after now"])

@@ -122,11 +122,17 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     }
     let since = task.pause.as_ref().map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
     let last = runs.iter().filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
+    let last = last.max_by_key(|run| run.ended_at_unix_ms);
+    let mut row = TaskRow::new(request, &task);
+    // The times in the task's record leave out backfills.
+    if let Some(at) = last.and_then(|run| run.ended_at_unix_ms) {
+        row.last = clock.relative_html(at);
+    }
     let under_way = runs.iter().rev().filter(|run| run.ended_at_unix_ms.is_none());
     let policies = SHOWN_FIELDS.into_iter().filter(|(_, field)| document.has(field));
     let page = Page {
         up: request.up.clone(),
-        task: TaskRow::new(request, &task),
+        task: row,
         run_form: RunForm::dialog(request, &task),
         // A run on request has no arguments, and only a job with a schedule is known to need none.
         may_run: !(is_job && document.has(name::SCHEDULE_MANUAL)) && request.is_allowed_for(Call::Trigger, &task),
@@ -136,7 +142,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
         under_way: under_way.take(RUNS_UNDER_WAY_MAX).map(|run| RunRow::new(request, run)).collect(),
         since: since.map(|at| clock.short_html(at)).unwrap_or_default(),
-        last: last.max_by_key(|run| run.ended_at_unix_ms).map(|run| RunRow::new(request, run)),
+        last: last.map(|run| RunRow::new(request, run)),
         description: link_addresses(document.text(name::DESCRIPTION).unwrap_or_default()),
         action: describe_action(&task),
         policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
