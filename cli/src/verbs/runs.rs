@@ -96,6 +96,11 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
     if args.calls.all {
         return cancel_all(cluster, words, args.backfills).await;
     }
+    for word in words.iter().filter(|word| !word.contains(':')) {
+        if cluster.fetch_task(word).await.is_ok_and(|task| task.live.len() + task.deferred.len() > 1) {
+            output::print_notice(&format!("{word} has more runs; --all cancels them too"));
+        }
+    }
     change_runs(cluster, words, v1::RunChange::Cancel, Default::default()).await
 }
 

@@ -152,6 +152,18 @@ async fn rejected_run_does_not_keep_others_from_changing() {
 }
 
 #[tokio::test]
+async fn cancel_of_a_task_says_that_other_runs_remain() {
+    let cluster = start_node().await;
+    run_ok(&cluster, "enqueue --manual --name here --queue unserved --overlap allow").await;
+    run_ok(&cluster, "run here").await;
+    run_ok(&cluster, "run here").await;
+    for (cancelled, has_others) in [("1:2\n", true), ("1:1\n", false)] {
+        let ran = run(&cluster, "cancel here").await;
+        assert_eq!((ran.stdout.as_str(), ran.stderr.contains("--all")), (cancelled, has_others), "{ran:?}");
+    }
+}
+
+#[tokio::test]
 async fn refusal_exits_with_1_and_not_found_with_4() {
     let cluster = start_node().await;
     let ran = run(&cluster, "enqueue --at 2020-01-01T00:00:00Z --sample ok").await;
