@@ -8,9 +8,9 @@ use sched_core::text::shortened_to;
 use unicode_width::UnicodeWidthStr as _;
 
 /// Maximum width of a cell, in characters; longer cells are cut.
-const CELL_CHARS_MAX: usize = 60;
-/// Columns that are never cut, because users copy their cells into the next command.
-const NAME_COLUMNS: [&str; 6] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER", "STEP"];
+pub(crate) const CELL_CHARS_MAX: usize = 60;
+/// Columns that are never cut. Users copy names into the next command, and a reason comes last, where it displaces nothing.
+const UNCUT_COLUMNS: [&str; 7] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER", "STEP", "REASON"];
 
 /// A table under construction.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Table {
     /// Adds a row.
     pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = String>) {
         let cells = cells.into_iter().zip(&self.rows[0]).map(|(cell, column)| {
-            let chars_max = if NAME_COLUMNS.contains(&column.as_str()) { usize::MAX } else { CELL_CHARS_MAX };
+            let chars_max = if UNCUT_COLUMNS.contains(&column.as_str()) { usize::MAX } else { CELL_CHARS_MAX };
             shortened_to(&escape_line(&cell), chars_max)
         });
         self.rows.push(cells.collect());

@@ -21,3 +21,23 @@ pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> S
         ]
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wide_table_has_the_whole_reason() {
+        let list = [OccurrenceView {
+            scheduled_at: Instant::from(0_i64),
+            last: None,
+            count: 1,
+            fact: "missed".to_owned(),
+            late_ms: None,
+            run: None,
+            state: None,
+            reason: "x".repeat(100),
+        }];
+        assert!(occurrence_table(&list, None).contains(&list[0].reason));
+    }
+}

@@ -1,7 +1,7 @@
 //! Formats runs for display.
 
 use super::{format_key_values, or_dash, time};
-use crate::table::Table;
+use crate::table::{CELL_CHARS_MAX, Table};
 use sched_client::v1::{self, RunState};
 use sched_core::text::shortened_to;
 use sched_proto::show::{Instant, State, format_memory, format_run_id, params_by_key, select_steps};
@@ -87,7 +87,7 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
             or_dash(format_run_duration(run)),
             or_dash(call.key),
             shortened_to(&call.args_preview, ARGUMENT_CHARS_MAX),
-            time::localize_instants(&reason_or_progress(run), &zone),
+            shortened_to(&time::localize_instants(&reason_or_progress(run), &zone), CELL_CHARS_MAX),
         ]
     })
 }
