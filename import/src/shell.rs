@@ -87,7 +87,9 @@ pub(crate) fn skips_if_locked(line: &str) -> bool {
     let work: Vec<Step> = split_steps(line).into_iter().filter(Step::is_work).collect();
     let [step] = &work[..] else { return false };
     let is_flag = |word: &String| matches!(word.as_str(), "-n" | "-xn" | "-nx" | "--nb" | "--nonblock");
-    let has_fixed_lock = step.words.get(2).is_some_and(|lock| lock.starts_with('/') && !lock.contains('$'));
+    let lock = step.words.get(2).and_then(|path| path.split_once('/'));
+    let has_fixed_lock =
+        lock.is_some_and(|(root, rest)| matches!(root, "" | "~" | "$HOME" | "${HOME}") && !rest.contains('$'));
     step.runs(&["run-one"]) || step.runs(&["flock"]) && step.words.get(1).is_some_and(is_flag) && has_fixed_lock
 }
 
@@ -156,6 +158,10 @@ mod tests {
         for (line, expected) in [
             ("cd /srv && /usr/bin/flock -n /run/a.lock job >>log 2>&1", true),
             ("run-one job", true),
+            ("flock -n $HOME/a.lock job", true),
+            ("flock -n \"${HOME}/a.lock\" job", true),
+            ("flock -n ~/a.lock job", true),
+            ("flock -n $HOME/$RANDOM.lock job", false),
             ("flock /run/a.lock job -n", false),
             ("flock -n -s /run/a.lock job", false),
             ("flock -n /run/$(date +%H).lock job", false),
