@@ -96,9 +96,15 @@ pub(crate) fn skips_if_locked(line: &str) -> bool {
 /// Whether a line sends its errors to a log file, so that only its exit code can show a failure. Lines with a test, a search or a lock do
 /// not count, because their healthy runs end with other codes than 0, too.
 pub(crate) fn logs_errors(line: &str) -> bool {
+    // A command that discards output and has no log for its errors may be a test, as in `pidof a >/dev/null && b`.
+    let is_silenced = |command: &str| {
+        let target =
+            command.rsplit_once("2>").and_then(|(_, rest)| rest.split(['>', ' ', '\t']).find(|word| !word.is_empty()));
+        command.contains("/dev/null") && target.is_none_or(|file| file.contains("/dev/null"))
+    };
     line.contains("2>")
         && line.replace("2>&1", "").contains('>')
-        && !line.contains("/dev/null")
+        && !line.split(['&', '|', ';']).any(is_silenced)
         && !split_steps(line).iter().any(Step::is_test)
         && !["grep ", "flock ", "run-one "].iter().any(|program| line.contains(program))
 }

@@ -141,6 +141,10 @@ async fn job_that_logs_its_errors_is_judged_by_its_exit_code() {
     for (job, keeps_rule_of_cron) in [
         ("cd /srv && a >> log 2>&1", false),
         ("a 2>>errors", false),
+        ("a >/dev/null 2>>errors", false),
+        ("a 2>> errors > /dev/null", false),
+        ("a >> log 2> /dev/null", true),
+        ("pidof b >/dev/null && a 2>>errors", true),
         ("a >> log", true),
         ("a 2>&1", true),
         ("a >/dev/null 2>&1", true),
