@@ -29,7 +29,7 @@ pub(crate) fn format_sweep(sweep: &v1::Sweep) -> String {
     };
     let mut text = format!("{} {verb}", sweep.changed);
     if sweep.skipped > 0 {
-        text += &format!(", {} skipped (LOST, or a later call has the key)", sweep.skipped);
+        text += &format!(", {} skipped (use `resolve RUN` if LOST, `retry RUN` if the key was reused)", sweep.skipped);
     }
     if !sweep.done {
         text += &format!(", {} of {} examined", sweep.examined, sweep.total);
@@ -57,4 +57,15 @@ pub(super) fn job_details(job: &v1::Job) -> String {
         + &format_section("failures, by the id for --cause", causes.collect())
         + &format_section("sweeps", sweeps.collect())
         + &format_section("overrides, until `update --unset`", overrides.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sweep_with_skipped_calls_names_the_next_step() {
+        let text = format_sweep(&v1::Sweep { skipped: 1, done: true, ..Default::default() });
+        assert!(text.contains("`resolve RUN`") && text.contains("`retry RUN`"), "{text}");
+    }
 }

@@ -351,7 +351,7 @@ impl Action {
                 let rest = match sweep.skipped {
                     _ if !sweep.done => return Ok(format!("The calls are {done} in the background.")),
                     0 => "",
-                    _ => ". The others are lost, or a later call has their key",
+                    _ => ". The others are lost, or their key was reused: resolve or retry each",
                 };
                 return Ok(format!("{} {done}{rest}.", format_count(sweep.changed, "call")));
             }
