@@ -165,7 +165,6 @@ calls! {
     Internal        => Leader,    Cluster,   Changes, Leader,  Short,  "act for the cluster";
     /// Lets another node report its events to the leader.
     Report          => Admin,     Cluster,   Changes, Leader,  Short,  "act for the cluster";
-    ListGroups      => Viewer,    Namespace, Reads,   AnyNode, Short,  "list groups";
     Watch           => Viewer,    Namespace, Reads,   AnyNode, Long,   "read tasks and runs";
     Minutes         => Viewer,    Cluster,   Reads,   AnyNode, Short,  "read metrics";
     Timeline        => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";

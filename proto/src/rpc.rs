@@ -93,7 +93,6 @@ macro_rules! paged {
 paged! {
     ListTasksRequest => tasks: Task,
     ListRunsRequest => runs: Run,
-    ListGroupsRequest => groups: Group,
     ListQueuesRequest => queues: Queue,
     ShowSpoolRequest => ops: SpoolOp,
     WorkersRequest => workers: Worker,

@@ -69,7 +69,7 @@ CALLS = [
     ("post", "/tasks", TASK, {}, OK),
     *[
         ("get", f"/{name}", None, {}, OK)
-        for name in "audit calendars check config groups namespaces nodes openapi.json runs secrets spool status tasks tokens "
+        for name in "audit calendars check config namespaces nodes openapi.json runs secrets spool status tasks tokens "
         "trust workers".split()
     ],
     ("delete", "/spool", None, {}, OK),

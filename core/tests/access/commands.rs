@@ -139,7 +139,6 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         | Call::Logs
         | Call::GetCalendar
         | Call::ListCalendars
-        | Call::ListGroups
         | Call::ListQueues
         | Call::ListRevisions
         | Call::ListOutcomes

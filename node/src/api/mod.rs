@@ -9,7 +9,6 @@ mod calendars;
 mod change_runs;
 pub(crate) mod cluster;
 mod forwarding;
-mod groups;
 mod grpc;
 mod idempotency;
 mod jobs;

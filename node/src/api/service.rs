@@ -3,9 +3,7 @@
 use super::cluster::{channels, check, overview, problems, workers};
 use super::jobs::{enqueue, publish, steps, sweeps};
 use super::tasks::{apply, changes, definitions, submit, task_lists};
-use super::{
-    ApiContext, CallerApi, calendars, change_runs, groups, lists, logs, minutes, queues, reads, timeline, watch,
-};
+use super::{ApiContext, CallerApi, calendars, change_runs, lists, logs, minutes, queues, reads, timeline, watch};
 use crate::auth::{end_stream_on_revocation, origin, split_request};
 use crate::leader::serve_stream;
 use crate::leader::workers::polls;
@@ -118,7 +116,6 @@ serve! {
         delete_calendar(DeleteCalendarRequest) = calendars::delete;
         get_calendar(GetCalendarRequest) = calendars::get;
         list_calendars(ListCalendarsRequest) = calendars::list;
-        list_groups(ListGroupsRequest) = groups::list;
         list_queues(ListQueuesRequest) = queues::list;
         settle_queue(SettleQueueRequest) = sweeps::settle_queue, after publish::complete_deployments;
         set_channel(SetChannelRequest) = channels::set;

@@ -314,8 +314,6 @@ fn lists_are_read_page_by_page() {
         names.sort();
         let all: Vec<_> = (0..7).map(|number| format!("t{number}")).collect();
         ensure!(names == all, "{names:?}");
-        let groups = node.http(("GET", "/v1/groups?limit=1"), &[], "").await?.json()?;
-        ensure!(groups == json!({ "groups": [], "next_cursor": null }), "{groups}");
         let elsewhere = "/v1/runs/retry?namespace=shop";
         let none = node.http(("POST", elsewhere), &[], "").await?.json()?;
         ensure!(none["done"] == 0, "runs of another namespace were changed: {none}");

@@ -1,4 +1,4 @@
-//! HTTP routes for queues and groups.
+//! HTTP routes for queues.
 
 use super::call::call;
 use super::route::Route;
@@ -6,7 +6,6 @@ use sched_proto::v1;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/groups" ListGroupsRequest, "Lists groups whose capacity is in use").pages("groups"),
         call!(GET "/queues" ListQueuesRequest { namespace: query }, "Lists the queues that have work or workers")
             .pages("queues"),
         call!(POST "/queues/{queue}/retry" SettleQueueRequest { queue: path, namespace: namespace },
