@@ -197,7 +197,12 @@ impl Job {
                 words => words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" "),
             };
             self.action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
-            if command.like_cron && (text.contains("2>") || text.contains("&>")) {
+            let redirects_errors = text.contains("2>") || text.contains("&>");
+            let is_silent = redirects_errors || command.env.get("MAILTO").is_some_and(String::is_empty);
+            if is_silent && text.replace("||", "").contains('|') {
+                self.report_difference("can fail unnoticed before its |; fix: call a script that has set -o pipefail");
+            }
+            if command.like_cron && redirects_errors {
                 self.report_difference(
                     "redirects errors, so it can fail unnoticed; fix: schedcli update TASK --unset action.like_cron",
                 );

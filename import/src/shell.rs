@@ -94,7 +94,8 @@ pub(crate) fn skips_if_locked(line: &str) -> bool {
 }
 
 /// Whether a line sends its errors to a log file, so that only its exit code can show a failure. Lines with a test, a search or a lock do
-/// not count, because their healthy runs end with other codes than 0, too.
+/// not count, because their healthy runs end with other codes than 0, too. A lock around the whole job is no such case, because its task
+/// skips the starts that would find the lock taken.
 pub(crate) fn logs_errors(line: &str) -> bool {
     // A command that discards output and has no log for its errors may be a test, as in `pidof a >/dev/null && b`.
     let is_silenced = |command: &str| {
@@ -106,7 +107,8 @@ pub(crate) fn logs_errors(line: &str) -> bool {
         && line.replace("2>&1", "").contains('>')
         && !line.split(['&', '|', ';']).any(is_silenced)
         && !split_steps(line).iter().any(Step::is_test)
-        && !["grep ", "flock ", "run-one "].iter().any(|program| line.contains(program))
+        && !line.contains("grep ")
+        && (skips_if_locked(line) || !line.contains("flock ") && !line.contains("run-one "))
 }
 
 /// Builds a task name from a command's program and first arguments. It ignores preparations such as `cd`, wrappers such as `nice`, options,

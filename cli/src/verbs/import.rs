@@ -308,7 +308,7 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
     // These differences affect every job of a system. `tests/import/` checks that there are no others.
     let common = match jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL)).map(String::as_str) {
         Some("crontab") => {
-            "As under cron, what a job prints is news: it is mailed, and your channels get it once.\n\
+            "As under cron, what a job prints is news: it is mailed, and your channels get it once, unless MAILTO is empty.\n\
              An exit code without output is no failure, unless errors go to a log file or the program cannot start.\n\
              Commands also get USER and SCHED_*.\n"
         }

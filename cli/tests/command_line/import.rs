@@ -137,6 +137,20 @@ async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
 }
 
 #[tokio::test]
+async fn plan_marks_a_pipe_that_hides_failures() {
+    for (crontab, is_marked) in [
+        ("@daily a 2>&1 | logger\n", true),
+        ("@daily a 2>>log | gzip >b\n", true),
+        ("MAILTO=\"\"\n@daily a | gzip >b\n", true),
+        ("MAILTO=\"\"\n@daily a || b\n", false),
+        ("@daily a | gzip >b\n", false),
+    ] {
+        let plan = import("--user ann", crontab.as_bytes()).await.expect_success();
+        assert_eq!(plan.contains("pipefail"), is_marked, "{plan}");
+    }
+}
+
+#[tokio::test]
 async fn job_that_logs_its_errors_is_judged_by_its_exit_code() {
     for (job, keeps_rule_of_cron) in [
         ("cd /srv && a >> log 2>&1", false),
@@ -148,6 +162,7 @@ async fn job_that_logs_its_errors_is_judged_by_its_exit_code() {
         ("a >> log", true),
         ("a 2>&1", true),
         ("a >/dev/null 2>&1", true),
+        ("flock -n /run/a a >> log 2>&1", false),
         ("nice flock -n /run/a a >> log 2>&1", true),
         ("pgrep b && a >> log 2>&1", true),
     ] {
