@@ -603,7 +603,7 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         } else {
             format!("; dedicated workers ({}) take only runs that require one of their labels", join_names(&dedicated))
         };
-        return Ok(format!("none of the connected workers ({}) matches{dedicated}", sessions.len()));
+        return Ok(format!("no connected worker matches{dedicated}"));
     }
     let (mut all, mut free, mut drained) = (0, 0, Vec::new());
     for (key, session) in fit {

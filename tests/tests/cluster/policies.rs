@@ -46,8 +46,7 @@ fn runs_go_to_workers_with_the_required_labels() {
         for _ in 0..20 {
             cluster.enqueue(&["--require", "gpu=yes", "--sample", "ok"]).await?;
         }
-        wait_for_explanation(cluster, "1:1", "a worker with gpu=yes: none of the connected workers (3) matches")
-            .await?;
+        wait_for_explanation(cluster, "1:1", "a worker with gpu=yes: no connected worker matches").await?;
         let pending = cluster.json(&["runs", "1"]).await?;
         ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
         cluster.run_sample_task().await?;

@@ -73,9 +73,8 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         let shown = cluster.json(&["get", &run]).await?;
         ensure!(shown["state"] == "PENDING", "the nodes' own workers leave it alone: {shown}");
         ensure!(text(&shown, "reason")? == "waiting for a worker of queue images", "{shown}");
-        // A node is ready before its own worker is connected, so wait for all three.
-        wait_for_explanation(cluster, &run, "a worker of queue images: none of the connected workers (3) matches")
-            .await?;
+        // A node is ready before its own worker is connected.
+        wait_for_explanation(cluster, &run, "a worker of queue images: no connected worker matches").await?;
 
         let _worker = start(worker(cluster, "images", "sdk-1"));
         let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
