@@ -36,6 +36,8 @@ const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
 /// How long a worker that has returned gets to report such runs.
 const RETURN_WAIT_MS: i64 = 5000;
+/// A local task that runs again sooner than this after its first missed start, as after a reboot, raises no alert.
+pub(crate) const GAP_MS_MIN: i64 = HOUR_MS / 12;
 
 /// The kinds of problems, worst first. The discriminants are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, IntoStaticStr, VariantArray)]
@@ -257,30 +259,23 @@ impl Problem {
             && self.reported_at.millis_since(self.announced_at) >= GROWTH_INTERVAL_MS_MIN
     }
 
-    fn awaits_offline_report(&self, now: Timestamp) -> bool {
-        let may_have_run = match &self.report.incident {
-            Incident::Failing { run, .. } => {
-                matches!(run.reason, RunReason::Lost(Cause::LeaseExpired) | RunReason::WorkerAbsent(_))
-            }
-            incident => matches!(incident, Incident::Missed { .. }),
-        };
-        may_have_run && self.receivers.is_empty() && now.millis_since(self.since).abs() < OFFLINE_REPORT_WAIT_MS
-    }
-
-    /// Whether starts were missed for lack of a worker that is still away, or has only just returned. It may have run them, and its absence
-    /// has an alert of its own.
+    /// Whether it is too early to announce this problem of a local task, because its worker may yet report that it has run the task.
     fn awaits_worker(&self, view: &impl View, task: TaskId, now: Timestamp) -> Result<bool, StorageFault> {
-        let Incident::Missed { range: MissedRange { reason: NoRunReason::Unserved(number), .. }, .. } =
-            self.report.incident
-        else {
-            return Ok(false);
-        };
-        let waited: Option<Run> = read_record(view, &Key::Run(RunId::new(task, number)))?;
-        Ok(self.receivers.is_empty()
-            && waited.is_some_and(|run| {
-                run.state.is_ready()
-                    || run.attempts.last().is_some_and(|last| now.millis_since(last.assigned_at) < RETURN_WAIT_MS)
-            }))
+        let age = |at| now.millis_since(at).abs();
+        let is_new = age(self.since) < OFFLINE_REPORT_WAIT_MS;
+        Ok(match &self.report.incident {
+            // The worker's absence has an alert of its own. The run that has waited for it shows when it is back.
+            Incident::Missed { range: MissedRange { first, reason: NoRunReason::Unserved(number), .. }, .. } => {
+                let waited: Option<Run> = read_record(view, &Key::Run(RunId::new(task, *number)))?;
+                let back_at = waited.and_then(|run| if run.state.is_ready() { Some(now) } else { run.assigned_at() });
+                age(*first) < GAP_MS_MIN || age(self.reported_at.max(back_at.unwrap_or(*first))) < RETURN_WAIT_MS
+            }
+            Incident::Missed { .. } => is_new,
+            Incident::Failing { run, .. } => {
+                is_new && matches!(run.reason, RunReason::Lost(Cause::LeaseExpired) | RunReason::WorkerAbsent(_))
+            }
+            _ => false,
+        })
     }
 
     pub(crate) fn due_announcement(&self, view: &impl View, now: Timestamp) -> Result<Announcement, StorageFault> {
@@ -289,8 +284,7 @@ impl Problem {
             None => find_receivers(view, namespace, &[])?,
             Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task))? {
                 Some(status)
-                    if status.is_local()
-                        && (self.awaits_offline_report(now) || self.awaits_worker(view, task, now)?) =>
+                    if status.is_local() && self.receivers.is_empty() && self.awaits_worker(view, task, now)? =>
                 {
                     Vec::new()
                 }

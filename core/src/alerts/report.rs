@@ -93,7 +93,7 @@ pub enum Incident {
     Answered { run: RunId, by: String, is_no: bool },
     /// A job has lost its schedule, usually through a deployment.
     Unscheduled,
-    /// A job has its schedule back, and had none between these times.
+    /// A task runs on its schedule again, and nothing has made up for the starts that it lost between these times.
     Rescheduled(Timestamp, Timestamp),
 }
 

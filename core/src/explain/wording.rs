@@ -212,7 +212,7 @@ impl Display for NoRunReason {
             }
             BeyondGrace => write!(f, "later than the grace period"),
             MissedPolicy(policy) => f.write_str(match policy {
-                MissedRunPolicy::Skip => "the missed-run policy is skip",
+                MissedRunPolicy::Skip => "the cluster was unavailable or late, and the missed-run policy is skip",
                 MissedRunPolicy::Latest => "the missed-run policy is latest, and a later one was due",
                 MissedRunPolicy::All { .. } => "more were due than the missed-run policy runs",
             }),
@@ -297,8 +297,8 @@ impl Display for Incident {
                 last_success.map_or(Ok(()), |at| write!(f, " Last success: {at}."))
             }
             Missed { range: range @ MissedRange { first, last, count, .. }, .. } => match count {
-                1 => write!(f, "missed its start at {first}: {}.", range.explanation()),
-                _ => write!(f, "missed {count} starts from {first} to {last}: {}.", range.explanation()),
+                1 if first == last => write!(f, "missed its start at {first}: {}.", range.explanation()),
+                _ => write!(f, "missed {count} of its starts from {first} to {last}: {}.", range.explanation()),
             },
             CallsFailed { run, count: 1, .. } => write!(f, "has a call that {run}"),
             CallsFailed { run, count, .. } => {
@@ -308,7 +308,8 @@ impl Display for Incident {
             Orphaned(reason) => write!(f, "runs no more: {reason}."),
             Recovered(run) => write!(f, "has recovered: it {run}"),
             Unscheduled => write!(f, "has lost its schedule."),
-            RunsAgain | Rescheduled(..) => write!(f, "is scheduled again."),
+            RunsAgain => write!(f, "runs again."),
+            Rescheduled(..) => write!(f, "is scheduled again, but has not caught up."),
             Served => write!(f, "no longer waits for a worker."),
             NoLongerSlow => write!(f, "no longer has a run that takes too long."),
             Delivered => write!(f, "accepts notifications again."),

@@ -537,6 +537,11 @@ impl Run {
         self.call.is_some() && is_prefetched && self.generation != task.generation
     }
 
+    /// Returns the time at which the newest attempt was assigned.
+    pub fn assigned_at(&self) -> Option<Timestamp> {
+        Some(self.attempts.last()?.assigned_at)
+    }
+
     /// For a child run, returns the worker that the run is bound to. For other runs, returns the worker of the newest attempt.
     pub fn worker(&self) -> Option<&str> {
         self.required_worker().or_else(|| Some(&self.attempts.last()?.worker))

@@ -1,7 +1,7 @@
 //! Opens, announces and closes [problems](crate::alerts::problem). Handles the commands `Problems` and `DismissProblem`.
 
 use crate::alerts::notice::{Notification, Stage};
-use crate::alerts::problem::{Problem, ProblemId, ProblemKind};
+use crate::alerts::problem::{GAP_MS_MIN, Problem, ProblemId, ProblemKind, find_receivers};
 use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::call::Call;
@@ -13,6 +13,7 @@ use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
 use crate::task::{ScheduleKind, TaskState, TaskStatus};
+use crate::time::Timestamp;
 
 /// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX` are dropped, and the leader proposes
 /// them again.
@@ -73,6 +74,7 @@ impl ApplyContext<'_> {
     /// Updates a task's count of consecutive failures after a run has finished, failed or been lost, and opens or closes the task's
     /// problem. Call this only for runs that count towards the task's health. The caller must store `status`.
     pub(crate) fn record_health(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        self.close_gap(status, run, run.scheduled_at)?;
         let recent = &mut status.recent;
         let is_counted = std::mem::replace(&mut recent.health_run, run.id.number) == run.id.number;
         if run.state == RunState::Finished {
@@ -130,10 +132,11 @@ impl ApplyContext<'_> {
         range: &MissedRange,
     ) -> Result<(), StorageFault> {
         let mut range = range.clone();
-        let open = Problem::read(&self.staged, &ProblemId::new(ProblemKind::Missed, &status.namespace, task))?;
+        let open = self.find_gap(task, status)?;
         if let Some(Incident::Missed { range: earlier, can_backfill: true }) = open.map(|open| open.report.incident) {
             range.first = range.first.min(earlier.first);
             range.count = range.count.saturating_add(earlier.count);
+            range.is_count_exact &= earlier.is_count_exact;
         }
         let incident = if status.is_orphan {
             Incident::Orphaned(range.reason)
@@ -144,22 +147,49 @@ impl ApplyContext<'_> {
         self.open_task_problem(ProblemKind::Missed, task, status, report)
     }
 
-    /// Closes the problem that reports a task's missed occurrences. It does so only if `run` is the task's next regular run, or a backfill
-    /// of the last missed occurrence.
-    pub(crate) fn close_missed_problem(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
-        // Leave the problem open if `run` is a catch-up run, or if the missed occurrences were recorded at this very moment.
-        if status.recent.missed_at.is_none_or(|at| at == self.now())
-            || run.origin == RunOrigin::CatchUp
-            || status.is_orphan
+    /// Returns the open problem for a task's missed occurrences. Most tasks have never missed one, and need no read.
+    fn find_gap(&self, task: TaskId, status: &TaskStatus) -> Result<Option<Problem>, StorageFault> {
+        if status.recent.missed_at.is_none() || status.is_orphan {
+            return Ok(None);
+        }
+        Problem::read(&self.staged, &ProblemId::new(ProblemKind::Missed, &status.namespace, task))
+    }
+
+    /// Subtracts a new run from the task's gap if it makes up for a missed occurrence, as a backfill or an offline run does. The last such
+    /// run closes the problem.
+    pub(crate) fn shrink_gap(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        if let Some(mut gap) = self.find_gap(run.id.task, status)?
+            && let Incident::Missed { range, .. } = &mut gap.report.incident
+            && (range.first..=range.last).contains(&run.scheduled_at)
+        {
+            if range.count <= 1 {
+                return self.close_problem(&gap.id, Incident::RunsAgain);
+            }
+            range.count -= 1;
+            gap.reported_at = self.now();
+            self.put(&gap.id.key(), &gap);
+        }
+        Ok(())
+    }
+
+    /// Closes the problem for a task's gap if the occurrence `at` came due after it. `run` has served that occurrence: it has ended for it,
+    /// or has made it needless by still running. A gap of [`GAP_MS_MIN`] or more stays open until it is announced.
+    pub(crate) fn close_gap(&mut self, status: &TaskStatus, run: &Run, at: Timestamp) -> Result<(), StorageFault> {
+        let Some(gap) = self.find_gap(run.id.task, status)?.filter(|_| status.recent.missed_at < Some(at)) else {
+            return Ok(());
+        };
+        let range = gap.report.backfill_range();
+        if range.is_some_and(|(first, _)| run.assigned_at().unwrap_or(at).millis_since(first) >= GAP_MS_MIN)
+            && gap.receivers.is_empty()
+            && !find_receivers(&self.staged, &status.namespace, &status.policy.notify)?.is_empty()
         {
             return Ok(());
         }
-        let id = ProblemId::new(ProblemKind::Missed, &status.namespace, run.id.task);
-        let missed = Problem::read(&self.staged, &id)?.and_then(|problem| problem.report.backfill_range());
-        if run.origin.is_current() || missed.is_some_and(|(_, last)| last == run.scheduled_at) {
-            self.close_problem(&id, Incident::RunsAgain)?;
-        }
-        Ok(())
+        // The gap may have grown since it was announced, so the last message has its final range.
+        self.close_problem(
+            &gap.id,
+            range.map_or(Incident::RunsAgain, |(first, last)| Incident::Rescheduled(first, last)),
+        )
     }
 
     /// Closes the problems of a task that is dequeued or deleted.

@@ -86,7 +86,7 @@ impl ApplyContext<'_> {
             InitialRunState::Deferred => status.deferred.push(id.number),
         }
         self.set_run(id, None, Some(&run))?;
-        self.close_missed_problem(status, &run)?;
+        self.shrink_gap(status, &run)?;
         Ok(id)
     }
 

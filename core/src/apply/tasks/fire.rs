@@ -1,8 +1,6 @@
 //! Handles `Fire`. In one atomic step, it creates runs for due occurrences, records missed or skipped occurrences in the ledger, and
 //! advances the task's next run time (its cursor).
 
-use crate::alerts::problem::{ProblemId, ProblemKind};
-use crate::alerts::report::Incident;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
 use crate::command::{FireItem, Reply};
@@ -139,12 +137,9 @@ fn fire_task(
                 ctx.report_missed(id, &status, &missed)?;
                 continue;
             }
-            // A task whose run never ends gets no new run that could close this problem.
-            if matches!(reason, NoRunReason::Overlap(_))
-                && status.recent.missed_at.is_some_and(|at| at != ctx.now())
-                && !status.is_orphan
-            {
-                ctx.close_problem(&ProblemId::new(ProblemKind::Missed, &status.namespace, id), Incident::RunsAgain)?;
+            // A task whose run never ends gets no new run that could close the problem of an earlier gap.
+            if let NoRunReason::Overlap(number) = reason {
+                ctx.close_gap(&status, &ctx.listed_run(RunId::new(id, number))?, *at)?;
             }
             ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
             ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
