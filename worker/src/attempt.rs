@@ -274,7 +274,7 @@ async fn enforce_time_limit<T>(
     grace: Duration,
 ) -> T {
     let mut signal = stopper.signal();
-    let asked_to_end = signal.wait_for_urgency(StopUrgency::Terminate);
+    let asked_to_end = signal.requested();
     if let Some(limit) = limit {
         if tokio::time::timeout(limit.saturating_sub(passed), asked_to_end).await.is_err() {
             stopper.escalate(StopUrgency::Terminate, StopCause::TimeLimit(limit));

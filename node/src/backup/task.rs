@@ -12,7 +12,7 @@ use crate::auth::{internal_caller, internal_request};
 use crate::shared::{SharedNodeState, offload};
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use sched_client::worker::stop::{StopSignal, StopUrgency};
+use sched_client::worker::stop::StopSignal;
 use sched_core::run::queue::NODE_QUEUE;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::Job;
@@ -77,7 +77,7 @@ impl Executor for ClusterTaskExecutor {
                     }
                     Err(problem) => Outcome::failure(problem.to_string()),
                 },
-                () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
+                () = stop.requested() => Outcome::stopped(),
             }
         })
     }

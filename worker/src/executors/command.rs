@@ -127,7 +127,7 @@ impl CommandExecutor {
         let prepared = tokio::select! {
             biased;
             prepared = self.prepare(job, action) => prepared,
-            () = stop.wait_for_urgency(StopUrgency::Terminate) => return Outcome::stopped_before_start(stop),
+            () = stop.requested() => return Outcome::stopped_before_start(stop),
         };
         let (place, input) = match prepared {
             Ok(prepared) => prepared,
@@ -251,7 +251,7 @@ impl CommandExecutor {
         loop {
             let permit = tokio::select! {
                 biased;
-                () = stop.wait_for_urgency(StopUrgency::Terminate) => return Ok(None),
+                () = stop.requested() => return Ok(None),
                 permit = self.supervision.acquire_start_permit() => permit,
             };
             let (launch, pipe) = launch()?;

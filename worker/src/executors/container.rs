@@ -111,7 +111,7 @@ impl ContainerExecutor {
                 Ok(engine) => return Ok(engine),
                 Err(problem) => problem,
             };
-            let is_stopped = timeout(POLL_INTERVAL, stop.wait_for_urgency(StopUrgency::Terminate)).await.is_ok();
+            let is_stopped = timeout(POLL_INTERVAL, stop.requested()).await.is_ok();
             if self.supervision.should_detach(stop) {
                 return Err(Outcome::detached());
             }
@@ -140,7 +140,7 @@ impl ContainerExecutor {
         };
         let prepared = tokio::select! {
             prepared = self.prepare(&engine, job, action) => prepared,
-            () = stop.wait_for_urgency(StopUrgency::Terminate) => return Outcome::stopped_before_start(stop),
+            () = stop.requested() => return Outcome::stopped_before_start(stop),
         };
         match prepared {
             Ok((record, body)) => self.supervise(&engine, &record, Some(body), action, stop, output).await,

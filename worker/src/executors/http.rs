@@ -10,7 +10,7 @@ use super::{Outcome, egress_client, format_timeout, on_behalf_of, secrets};
 use crate::WorkerClock;
 use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
-use crate::stop::{StopSignal, StopUrgency};
+use crate::stop::StopSignal;
 use crate::wire::Job;
 use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use reqwest::header::{
@@ -82,7 +82,7 @@ impl HttpExecutor {
                 Ok(outcome) => outcome.unwrap_or_else(Outcome::failure),
                 Err(_) => Outcome::failure(format!("no full answer within {}", format_timeout(limit))),
             },
-            () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
+            () = stop.requested() => Outcome::stopped(),
         }
     }
 

@@ -13,7 +13,7 @@ mod template;
 use super::written::LogCopier;
 use super::{Outcome, format_timeout, wait_for_cluster_id};
 use crate::config::OwnerRules;
-use crate::stop::{StopCause, StopSignal, StopUrgency};
+use crate::stop::{StopCause, StopSignal};
 use crate::wire::Job;
 use api::{Api, ApiError};
 use pod::WaitReason;
@@ -82,7 +82,7 @@ impl KubernetesExecutor {
         let template: Value = serde_json::from_slice(&action.job).unwrap_or_default();
         let begun = tokio::select! {
             begun = self.find_or_create_job(job, &template) => begun,
-            () = stop.wait_for_urgency(StopUrgency::Terminate) => return self.handle_stop(job, &template, stop).await,
+            () = stop.requested() => return self.handle_stop(job, &template, stop).await,
         };
         let (api, name) = match begun {
             Ok(begun) => begun,
@@ -90,7 +90,7 @@ impl KubernetesExecutor {
         };
         let followed = tokio::select! {
             ended = self.wait_for_job_end(&api, &name, job) => Some(ended),
-            () = stop.wait_for_urgency(StopUrgency::Terminate) => None,
+            () = stop.requested() => None,
             never = log::follow(&api, &name, &mut copier) => never,
         };
         self.waits.send_if_modified(|waits| waits.remove(&job.token).is_some());

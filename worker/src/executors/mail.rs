@@ -11,7 +11,7 @@
 use super::{Outcome, format_timeout};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
-use crate::stop::{StopSignal, StopUrgency};
+use crate::stop::StopSignal;
 use crate::wire::Job;
 use lettre::Address;
 use lettre::address::Envelope;
@@ -118,7 +118,7 @@ impl MailExecutor {
                     format_timeout(limit)
                 ))
             }),
-            () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
+            () = stop.requested() => Outcome::stopped(),
         };
         if outcome.verdict != Some(Verdict::Success) {
             outcome.result = DeliveredRecipients { delivered }.encode();

@@ -1,5 +1,5 @@
 use super::*;
-use crate::stop::{StopCause, StopRequester};
+use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::tests::{RunnerHarness, expect_failure, failure, job, read_http_request, secret, secrets};
 use crate::wire;
 use futures::FutureExt;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::stop::{StopCause, StopRequester};
+use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::tests::{RunnerHarness, job};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;

@@ -88,7 +88,7 @@ fn join_result_to_handler_result(
 async fn wait_until_overdue(stopper: &StopRequester, output: &watch::Sender<AttemptOutput>, limits: HandlerTimeLimits) {
     let mut signal = stopper.signal();
     tokio::select! {
-        () = signal.wait_for_urgency(StopUrgency::Terminate) => {}
+        () = signal.requested() => {}
         cause = wait_for_limit(output, limits) => stopper.escalate(StopUrgency::Terminate, cause),
     }
     // Wait for the end of the grace period or a kill request, whichever comes first.

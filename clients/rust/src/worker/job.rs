@@ -149,7 +149,7 @@ impl Job {
     /// while the handler keeps running, and the reported reason says that the handler was left behind.
     pub async fn wait_for_stop_request(&self) -> StopCause {
         let mut stop = self.stop.clone();
-        stop.wait_for_urgency(StopUrgency::Terminate).await;
+        stop.requested().await;
         // The fallback is never used, because a stop request sets its cause and its urgency together.
         stop.cause().unwrap_or(StopCause::Cancelled)
     }

@@ -61,10 +61,15 @@ impl StopSignal {
         self.0.borrow().cause
     }
 
+    /// Waits for any stop request. Cancel-safe.
+    pub async fn requested(&mut self) {
+        self.wait_for_urgency(StopUrgency::Terminate).await;
+    }
+
     /// Waits for a stop request that is more urgent than `urgency`. Cancel-safe.
     pub async fn wait_for_urgency_above(&mut self, urgency: StopUrgency) {
         match urgency {
-            StopUrgency::None => self.wait_for_urgency(StopUrgency::Terminate).await,
+            StopUrgency::None => self.requested().await,
             StopUrgency::Terminate => self.wait_for_urgency(StopUrgency::Kill).await,
             StopUrgency::Kill => pending().await,
         }
@@ -89,9 +94,9 @@ mod tests {
         let mut signal = stopper.signal();
         assert_eq!((signal.urgency(), stopper.cause()), (StopUrgency::None, None));
         stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
-        signal.wait_for_urgency(StopUrgency::Terminate).await;
+        signal.requested().await;
         stopper.escalate(StopUrgency::Kill, StopCause::ContactLost);
-        signal.wait_for_urgency(StopUrgency::Terminate).await;
+        signal.requested().await;
         signal.wait_for_urgency(StopUrgency::Kill).await;
         stopper.escalate(StopUrgency::Terminate, StopCause::Leaving);
         assert_eq!((signal.urgency(), stopper.cause()), (StopUrgency::Kill, Some(StopCause::Cancelled)));
