@@ -16,7 +16,6 @@
 #![forbid(unsafe_code)]
 // The print macros are forbidden because they panic if writing fails. A daemon must survive a closed terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
-#![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that fails should say where"))]
 
 mod api;
 mod auth;

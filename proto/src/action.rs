@@ -380,7 +380,6 @@ fn check_worker_action(action: &mut WorkerAction) -> Result<(), Rejection> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
     use super::*;
     use sched_core::access::{AllowList, NamespaceRules};

@@ -254,5 +254,4 @@ impl<'a> Filler<'a> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests;

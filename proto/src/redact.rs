@@ -165,7 +165,6 @@ fn redacted_value_error(field: &str, what: &str) -> Rejection {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
     use super::*;
     use crate::action::{

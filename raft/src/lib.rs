@@ -47,7 +47,6 @@
 //! - [`Replica::change_voters`] does not wait until a learner has caught up. Check [`Member::lag_entries`] before you make it a voter.
 //! - `members` and `roles` show this node's view, which is stale on a partitioned node.
 #![forbid(unsafe_code)]
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
 mod core;
 mod election;

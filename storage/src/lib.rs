@@ -20,7 +20,6 @@
 //! - Table writes are not synced. The tables are derived from the log, and record the last applied entry.
 //! - The log is purged only up to a durable snapshot.
 #![forbid(unsafe_code)]
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
 mod context;
 mod dir;

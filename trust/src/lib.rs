@@ -16,7 +16,6 @@
 //!
 //! This crate knows no membership and no token records: its callers decide what a node or a token may do.
 #![forbid(unsafe_code)]
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
 mod cluster_key;
 mod contexts;

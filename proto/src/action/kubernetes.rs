@@ -87,7 +87,6 @@ fn list_images(job: &Value) -> impl Iterator<Item = &str> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
     use super::super::{Action, with_action_summary};
     use super::*;

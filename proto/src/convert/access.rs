@@ -286,7 +286,6 @@ pub fn refusal_from_wire(refused: &v1::RefusedCalls) -> Option<Refusal> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
     use super::*;
 

@@ -394,5 +394,4 @@ fn millis(duration: Duration) -> u64 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests;

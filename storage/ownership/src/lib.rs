@@ -4,7 +4,6 @@
 //! because a symbolic link or another user's file could make this process read or overwrite something else.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
 use std::fs::{self, Metadata, Permissions};
 use std::io;

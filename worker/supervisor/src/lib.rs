@@ -24,7 +24,6 @@
 //!
 //! The supervisor is a separate package to get a small program, because the cost of a fork grows with the memory of the process.
 #![deny(unsafe_code)]
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
 mod attempt;
 mod cgroup;

@@ -178,7 +178,6 @@ fn find_member(members: &[Member], node: u64) -> Result<&Member, Rejection> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
     use super::*;
     use crate::testing::healthy_voter;
