@@ -267,7 +267,8 @@ impl Problem {
             // The worker's absence has an alert of its own. The run that has waited for it shows when it is back.
             Incident::Missed { range: MissedRange { first, reason: NoRunReason::Unserved(number), .. }, .. } => {
                 let waited: Option<Run> = read_record(view, &Key::Run(RunId::new(task, *number)))?;
-                let back_at = waited.and_then(|run| if run.state.is_ready() { Some(now) } else { run.assigned_at() });
+                let back_at =
+                    waited.and_then(|run| if run.state.is_ready() { Some(now) } else { run.last_assigned_at() });
                 age(*first) < GAP_MS_MIN || age(self.reported_at.max(back_at.unwrap_or(*first))) < RETURN_WAIT_MS
             }
             Incident::Missed { .. } => is_new,

@@ -151,7 +151,7 @@ impl Run {
 
     /// Returns the position of a call within its stage. A LOST call has no end time, so the time of its last assignment is used.
     pub fn call_position(&self) -> CallPosition {
-        let lost_at = self.assigned_at().filter(|_| self.state.is_lost());
+        let lost_at = self.last_assigned_at().filter(|_| self.state.is_lost());
         (self.ended_at.or(lost_at).unwrap_or(Timestamp::MIN), self.id.number)
     }
 

@@ -538,7 +538,7 @@ impl Run {
     }
 
     /// Returns the time at which the newest attempt was assigned.
-    pub fn assigned_at(&self) -> Option<Timestamp> {
+    pub fn last_assigned_at(&self) -> Option<Timestamp> {
         Some(self.attempts.last()?.assigned_at)
     }
 

@@ -186,17 +186,20 @@ impl TaskStatus {
         run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
     }
 
-    /// Returns the lease duration for a newly assigned attempt, in milliseconds.
-    pub fn lease_ms(&self) -> u64 {
-        // The task's period (the time between two occurrences) is unknown until its first occurrence. The time from now to the next
-        // occurrence is no substitute for the period. For example, a user may start a daily task by hand one second before it is due.
-        let period = match (self.kind, self.last_scheduled, self.next) {
+    /// Returns the time from the task's last occurrence to its next one, which is unknown until the first. The time from now to the next
+    /// occurrence is no substitute: a user may start a daily task by hand one second before it is due.
+    pub(crate) fn period_ms(&self) -> Option<u64> {
+        match (self.kind, self.last_scheduled, self.next) {
             (ScheduleKind::Periodic, Some(last), NextRun::At(next)) => u64::try_from(next.millis_since(last)).ok(),
             _ => None,
-        };
+        }
+    }
+
+    /// Returns the lease duration for a newly assigned attempt, in milliseconds.
+    pub fn lease_ms(&self) -> u64 {
         self.policy.lease_ms.unwrap_or(match self.policy.site {
             ExecutionLocation::Worker | ExecutionLocation::Remote => lease::SESSION_LEASE_MS,
-            ExecutionLocation::Machine => lease::default_detached_lease_ms(period),
+            ExecutionLocation::Machine => lease::default_detached_lease_ms(self.period_ms()),
         })
     }
 

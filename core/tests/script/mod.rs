@@ -494,7 +494,7 @@ impl ScriptRunner {
             other => panic!("unknown verdict {other}"),
         };
         let text = |key: &str| line.options.get(key).copied().unwrap_or_default();
-        let (started_at, ended_at) = (self.now.plus_millis(-1), self.now);
+        let (started_at, ended_at) = (self.now.plus_millis(-(line.number("ran").unwrap_or(1) as i64)), self.now);
         RunResult {
             verdict,
             exit_code: line.number("code").and_then(|code| i32::try_from(code).ok()),

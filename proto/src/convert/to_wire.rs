@@ -349,7 +349,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         RunState::Pending(Needing { until }) => (v1::Pending::Needing, Some(until)),
         _ => (v1::Pending::Unspecified, None),
     };
-    let attempt_began = run.assigned_at();
+    let attempt_began = run.last_assigned_at();
     let (started_at, ran_ms, exit_code) = match run.state {
         RunState::Pending(_) => (None, None, None),
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => (attempt_began, None, None),

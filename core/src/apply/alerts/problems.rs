@@ -10,9 +10,10 @@ use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::ledger::MissedRange;
 use crate::ids::TaskId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
+use crate::run::reason::NoRunReason;
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
-use crate::task::{ScheduleKind, TaskState, TaskStatus};
+use crate::task::{OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX` are dropped, and the leader proposes
@@ -74,7 +75,6 @@ impl ApplyContext<'_> {
     /// Updates a task's count of consecutive failures after a run has finished, failed or been lost, and opens or closes the task's
     /// problem. Call this only for runs that count towards the task's health. The caller must store `status`.
     pub(crate) fn record_health(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
-        self.close_gap(status, run, run.scheduled_at)?;
         let recent = &mut status.recent;
         let is_counted = std::mem::replace(&mut recent.health_run, run.id.number) == run.id.number;
         if run.state == RunState::Finished {
@@ -137,6 +137,10 @@ impl ApplyContext<'_> {
             range.first = range.first.min(earlier.first);
             range.count = range.count.saturating_add(earlier.count);
             range.is_count_exact &= earlier.is_count_exact;
+            // While the same run still waits, the worker is away and may be running the task, whatever else has happened.
+            if matches!(earlier.reason, NoRunReason::Unserved(run) if status.live.contains(&run)) {
+                range.reason = earlier.reason;
+            }
         }
         let incident = if status.is_orphan {
             Incident::Orphaned(range.reason)
@@ -175,11 +179,21 @@ impl ApplyContext<'_> {
     /// Closes the problem for a task's gap if the occurrence `at` came due after it. `run` has served that occurrence: it has ended for it,
     /// or has made it needless by still running. A gap of [`GAP_MS_MIN`] or more stays open until it is announced.
     pub(crate) fn close_gap(&mut self, status: &TaskStatus, run: &Run, at: Timestamp) -> Result<(), StorageFault> {
-        let Some(gap) = self.find_gap(run.id.task, status)?.filter(|_| status.recent.missed_at < Some(at)) else {
+        let Some(gap) = self.find_gap(run.id.task, status)? else {
             return Ok(());
         };
+        // A worker does not report the starts that it skips for an overlap, so the gap of such a task cannot be counted down.
+        if run.has_started_offline()
+            && status.policy.task_overlap() != OverlapPolicy::Allow
+            && status.period_ms().is_some_and(|period| run.ran_ms >= Some(period))
+        {
+            return self.close_problem(&gap.id, Incident::RunsAgain);
+        }
+        if status.recent.missed_at >= Some(at) {
+            return Ok(());
+        }
         let range = gap.report.backfill_range();
-        if range.is_some_and(|(first, _)| run.assigned_at().unwrap_or(at).millis_since(first) >= GAP_MS_MIN)
+        if range.is_some_and(|(first, _)| run.assigned_at.unwrap_or(at).millis_since(first) >= GAP_MS_MIN)
             && gap.receivers.is_empty()
             && !find_receivers(&self.staged, &status.namespace, &status.policy.notify)?.is_empty()
         {

@@ -426,7 +426,7 @@ impl PolledConnection {
 }
 
 fn waits_to_be_alone(run: &Run, now: Timestamp) -> bool {
-    let waited_ms = run.assigned_at().map(|at| now.millis_since(at).abs());
+    let waited_ms = run.last_assigned_at().map(|at| now.millis_since(at).abs());
     run.isolation() == Some(Isolation::Alone) && waited_ms < Some(LONE_RUN_WAIT_MS_MAX)
 }
 
