@@ -9,15 +9,28 @@ use serde_json::{Value, json};
 /// One document on each line. An invalid one has a part of its refusal beside it.
 const CASES: &str = include_str!("front_ends.jsonl");
 
-/// Enqueues the document on standard input, and prints a refusal.
+/// Enqueues the documents of the cases on standard input as `Python-NUMBER`, and prints the list of refusals.
 const PYTHON: &str = "
 import json, sys
 from sched_client import Client, errors
-try:
-    Client(sys.argv[1]).enqueue(json.load(sys.stdin))
-except errors.Refused as refusal:
-    print(refusal)
+client, answers = Client(sys.argv[1]), []
+for number, line in enumerate(sys.stdin):
+    try:
+        client.enqueue(json.loads(line)['document'] | {'name': f'Python-{number}'})
+        answers.append('')
+    except errors.Refused as refusal:
+        answers.append(str(refusal))
+print(json.dumps(answers))
 ";
+
+/// Returns the Python library's answer to each case. One process submits them all, because each start costs a second of processor time.
+async fn submit_cases_from_python(cluster: &Cluster) -> Result<Vec<String>> {
+    let top = binaries::repository();
+    let mut python = tokio::process::Command::new(top.join(".tools/python/bin/python"));
+    cluster.keys.set_credentials(&mut python);
+    python.args(["-c", PYTHON, &cluster.nodes[0].client]).current_dir(top.join("clients/python"));
+    Ok(serde_json::from_str(&cli::run(python, Some(CASES.as_bytes())).await?.expect_success()?)?)
+}
 
 #[derive(Clone, Copy, Debug)]
 enum FrontEnd {
@@ -26,11 +39,10 @@ enum FrontEnd {
     Post,
     Put,
     Dashboard,
-    Python,
 }
 
 impl FrontEnd {
-    const ALL: [Self; 6] = [Self::JsonFile, Self::YamlFile, Self::Post, Self::Put, Self::Dashboard, Self::Python];
+    const ALL: [Self; 5] = [Self::JsonFile, Self::YamlFile, Self::Post, Self::Put, Self::Dashboard];
 
     /// Submits a document with a name, and returns all that the front end says.
     async fn submit(self, cluster: &Cluster, document: &Value) -> Result<String> {
@@ -47,13 +59,6 @@ impl FrontEnd {
                 node.http(("PUT", &path), &[], &json).await?.body
             }
             Self::Dashboard => save_in_editor(cluster, "/ui/tasks/new", &json).await?,
-            Self::Python => {
-                let top = binaries::repository();
-                let mut python = tokio::process::Command::new(top.join(".tools/python/bin/python"));
-                cluster.keys.set_credentials(&mut python);
-                python.args(["-c", PYTHON, &node.client]).current_dir(top.join("clients/python"));
-                cli::run(python, Some(json.as_bytes())).await?.expect_success()?
-            }
         })
     }
 }
@@ -83,13 +88,17 @@ fn every_client_interface_gives_the_same_answer_to_a_task_document() {
         }
         cluster.cli_with_input(&["secret", "set", "api"], Some(b"value")).await?.expect_success()?;
         let node = &cluster.nodes[0];
+        let python_answers = submit_cases_from_python(cluster).await?;
         for (number, line) in CASES.lines().enumerate() {
             let mut case: Value = serde_json::from_str(line)?;
-            let mut first = None;
+            let mut answers = vec![(format!("Python-{number}"), python_answers[number].clone())];
             for front_end in FrontEnd::ALL {
                 let name = format!("{front_end:?}-{number}");
                 case["document"]["name"] = json!(name);
-                let answer = front_end.submit(cluster, &case["document"]).await?;
+                answers.push((name, front_end.submit(cluster, &case["document"]).await?));
+            }
+            let mut first = None;
+            for (name, answer) in answers {
                 let stored = node.http(("GET", &format!("/v1/tasks/{name}")), &[], "").await?;
                 if let Some(refusal) = case["refused"].as_str() {
                     ensure!(stored.status == 404 && answer.contains(refusal), "{name}: {line}\n{answer}");
