@@ -501,6 +501,9 @@ impl World {
             assert!(idle_rounds < 20, "a call does not end: {waiting:?}");
             let running = self.runs.values().filter(|run| is_on_worker(run));
             let mut commands: Vec<_> = running.filter_map(|run| self.complete(run, Verdict::Success)).collect();
+            // The outcome of a LOST subtask is unknown, so its parent waits for an operator.
+            let lost = self.runs.values().filter(|run| run.state.is_lost() && run.subtask.is_some());
+            commands.extend(lost.map(|run| Command::Resolve { run: run.id, resolution: LostRunOutcome::Finished }));
             commands.extend(self.jobs.iter().map(|&task| Command::Sweep { task }));
             let (session, _) = self.sessions[VERSIONS[self.index as usize % VERSIONS.len()]];
             let ready = self.runs.values().filter(|run| run.state.is_ready()).take(ITEMS_PER_COMMAND_MAX);
