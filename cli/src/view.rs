@@ -5,7 +5,7 @@
 
 use crate::table::{Table, escape_line};
 use sched_core::task::POLICIES;
-use sched_core::text::{mask_passwords, shortened_to};
+use sched_core::text::{format_pairs, mask_passwords, shortened_to};
 use sched_document::view::{AppliedTaskView, TaskDetails, list_occurrences_newest_first};
 use sched_document::{Document, fields, name};
 use sched_proto::show::{Condition, State, decode_task_spec, next_run_time};
@@ -138,7 +138,7 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
     let task = &details.task;
     let (handle, spec) = (v1::TaskReply::from(task), task.spec.clone().unwrap_or_default());
     let clock = |unix_ms: Option<i64>| time::format_instant(unix_ms, &handle.zone);
-    let labels: Vec<_> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let labels = format_pairs(&spec.labels);
     let pause = task.pause.as_ref().map(|pause| {
         let until = clock(pause.until_unix_ms).map(|until| format!(" until {until}")).unwrap_or_default();
         let since = clock(Some(pause.since_unix_ms)).unwrap_or_default();

@@ -6,6 +6,7 @@
 use crate::limits;
 use std::borrow::Cow;
 use std::error::Error;
+use std::fmt::Display;
 
 /// Whether a string is a valid name. A name is neither empty nor too long, contains no control characters, and does not begin or end with a
 /// space.
@@ -95,6 +96,11 @@ pub fn shortened_to(text: &str, chars_max: usize) -> String {
         Some((cut, _)) => format!("{}…", &text[..cut]),
         None => text.to_owned(),
     }
+}
+
+/// Formats each pair as `key=value`, without quoting.
+pub fn format_pairs(pairs: impl IntoIterator<Item = (impl Display, impl Display)>) -> Vec<String> {
+    pairs.into_iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
 /// Writes bytes in hexadecimal.

@@ -7,7 +7,7 @@
 use crate::field::{Field, ValueKind, field, fields, is_within, name};
 use crate::secret::{self, SecretOrText};
 use sched_core::Rejection;
-use sched_core::text::closest_match;
+use sched_core::text::{closest_match, format_pairs};
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{SerializeMap as _, Serializer};
 use serde::{Deserialize, Serialize};
@@ -582,7 +582,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
             return Err(de::Error::invalid_type(de::Unexpected::Map, &self));
         }
         let pairs = read_unique_entries(map, StringVisitor)?;
-        Ok(pairs.iter().map(|(key, value)| format!("{key}={value}")).collect())
+        Ok(format_pairs(pairs))
     }
 }
 

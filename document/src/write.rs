@@ -52,7 +52,7 @@ impl Document {
     }
 
     pub(crate) fn write_map(&mut self, name: &str, map: &BTreeMap<String, String>) {
-        self.write_field(name, map.iter().map(|(key, value)| format!("{key}={value}")));
+        self.write_field(name, sched_core::text::format_pairs(map));
     }
 
     pub(crate) fn write_duration(&mut self, name: &str, ms: Option<u64>) {

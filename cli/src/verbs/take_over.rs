@@ -411,7 +411,7 @@ async fn check_handover(
     let (submission, _) = job.compile()?;
     let required = required_labels(&submission.spec);
     let is_suitable = |worker: &&v1::Worker| {
-        let labels: Vec<String> = worker.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let labels = sched_core::text::format_pairs(&worker.labels);
         serves_queue(&worker.queues.iter().cloned().collect(), None)
             && required.iter().all(|wanted| labels.iter().any(|label| label == wanted))
     };

@@ -87,7 +87,7 @@ pub(crate) fn format_provider(provider: &v1::Provider) -> String {
         return format!("{settings}\nNobody gets in yet: add a rule with `schedcli sso allow`.\n");
     }
     let table = Table::format(["CLAIMS", "ROLE", "NAMESPACES", "TASKS"], &provider.rules, |rule| {
-        let claims: Vec<_> = rule.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let claims = sched_core::text::format_pairs(&rule.claims);
         [
             claims.join(" "),
             rule.role.clone(),

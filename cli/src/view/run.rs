@@ -3,7 +3,7 @@
 use super::{format_key_values, or_dash, time};
 use crate::table::{CELL_CHARS_MAX, Table};
 use sched_client::v1::{self, RunState};
-use sched_core::text::shortened_to;
+use sched_core::text::{format_pairs, shortened_to};
 use sched_proto::show::{Instant, State, format_memory, format_run_id, params_by_key, select_steps};
 
 fn format_run_state(run: &v1::Run) -> String {
@@ -132,7 +132,7 @@ fn format_steps(run: &v1::Run, steps: &[v1::Step]) -> String {
 /// Shows one run, with its children and steps.
 pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run], steps: &[v1::Step]) -> String {
     let run = &details.run.clone().unwrap_or_default();
-    let params: Vec<_> = params_by_key(&run.params).iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let params = format_pairs(params_by_key(&run.params));
     let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
     let call = run.call.clone().unwrap_or_default();
     let arguments = match &details.args[..] {

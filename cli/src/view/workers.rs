@@ -12,12 +12,8 @@ pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
         ["WORKER", "STATE", "DRAINED", "RUNNING", "SLOTS", "NODE", "CONTACT", "SESSION", "LABELS"],
         workers,
         |worker| {
-            let labels: Vec<String> = worker
-                .labels
-                .iter()
-                .map(|(key, value)| format!("{key}={value}"))
-                .chain(worker.dedicated.then(|| "(dedicated)".to_owned()))
-                .collect();
+            let mut labels = sched_core::text::format_pairs(&worker.labels);
+            labels.extend(worker.dedicated.then(|| "(dedicated)".to_owned()));
             let contact = worker.last_contact_ms.map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
             [
                 worker.name.clone(),

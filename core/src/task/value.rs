@@ -7,7 +7,7 @@ use crate::limits::{
 };
 use crate::run::rate::Rate;
 use crate::schedule::{format_duration, parse_duration};
-use crate::text::{is_http_url, is_valid_name, truncate_for_message};
+use crate::text::{format_pairs, is_http_url, is_valid_name, truncate_for_message};
 use crate::workers::lease;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -87,7 +87,7 @@ impl PolicyValue<'_> {
                 return group.iter().map(|group| format!("{}:{}", group.name, group.limit)).collect();
             }
             PolicyValue::Labels(labels) => {
-                return labels.iter().map(|(label, value)| format!("{label}={value}")).collect();
+                return format_pairs(labels);
             }
             PolicyValue::Notify(list) => return list.iter().map(ToString::to_string).collect(),
             PolicyValue::Tasks(names) => return names.clone(),

@@ -38,7 +38,7 @@ const NON_SETTING_VARIABLES: [&str; 24] = [
 /// # Errors
 /// Fails if the serializer fails.
 pub fn serialize_labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(labels.iter().map(|(key, value)| format!("{key}={value}")))
+    to.collect_seq(sched_core::text::format_pairs(labels))
 }
 
 /// Serializes milliseconds as in the settings, for example `10s`.

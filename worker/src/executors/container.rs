@@ -26,7 +26,7 @@ use engine::{ContainerInfo, Engine, EngineError, State};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use sched_core::task::DeliveryGuarantee;
-use sched_core::text::hex;
+use sched_core::text::{format_pairs, hex};
 use sched_proto::action::{ContainerAction, PullPolicy, Volume};
 use sched_supervisor::SupervisorCommand;
 use sha2::{Digest as _, Sha256};
@@ -518,7 +518,7 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
         all.push((name.clone(), value));
     }
     all.extend(run_identity_env_vars(job));
-    Ok(all.iter().map(|(name, value)| format!("{name}={value}")).collect())
+    Ok(format_pairs(all))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use sched_core::plan::WorkerRequirements;
 use sched_core::schedule::{Schedule, Zones, describe_skipped_months};
 use sched_core::tables::View;
 use sched_core::task::{NextRun, NotifyRule, NotifyTarget, Policy, Task, TaskSpec, TaskStatus, signing_secrets};
-use sched_core::text::truncate_for_message;
+use sched_core::text::{format_pairs, truncate_for_message};
 use sched_core::{StorageFault, TaskId, Timestamp};
 use sched_proto::action::{Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_names, with_action_summary};
 
@@ -130,7 +130,7 @@ pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Opt
     if (queue.is_none() && placement.require.is_empty()) || leadership.term()?.registry.has_matching_worker(&wanted) {
         return None;
     }
-    let labels = placement.require.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ");
+    let labels = format_pairs(&placement.require).join(" ");
     Some(match queue {
         None => format!("no worker has {labels} now"),
         Some(queue) if status.job.is_some() => format!("no worker of queue {queue:?} can run this job now"),
