@@ -37,7 +37,7 @@ impl EnrollService {
 impl peer::entrance_server::Entrance for EnrollService {
     async fn enter(&self, request: Request<EnterRequest>) -> Result<Response<EnterReply>, Status> {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
-        let core = core.ok_or_else(|| Status::unavailable("the node is stopping"))?;
+        let core = core.ok_or_else(super::stopping)?;
         let Ok(place) = self.places.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted("too many nodes enter at once; try again in a second"));
         };

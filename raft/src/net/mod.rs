@@ -35,3 +35,7 @@ pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of calls other than votes and heartbeats.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn stopping() -> tonic::Status {
+    tonic::Status::unavailable("the node is stopping")
+}

@@ -26,7 +26,7 @@ impl PeerAuthInterceptor {
 
 impl Interceptor for PeerAuthInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let core = self.0.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
+        let core = self.0.upgrade().ok_or_else(super::stopping)?;
         let remote = request.extensions().get::<RemoteEnd>();
         match authenticate_peer(&core, remote) {
             Ok(_) => Ok(request),

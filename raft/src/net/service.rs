@@ -2,7 +2,7 @@
 //! the call or stream that carried it.
 
 use super::senders::{check_member, check_sender, request_remote};
-use super::{CALL_TIMEOUT, snapshot, wire};
+use super::{CALL_TIMEOUT, snapshot, stopping, wire};
 use crate::core::{RaftGroup, not_leader_reply};
 use crate::error::ProposeError;
 use crate::log::UNAPPLIED_BYTES_MAX;
@@ -63,7 +63,7 @@ impl Service {
 
     fn core(&self) -> Result<Arc<RaftGroup>, Status> {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
-        core.ok_or_else(|| Status::unavailable("the node is stopping"))
+        core.ok_or_else(stopping)
     }
 }
 
@@ -208,7 +208,7 @@ impl peer::peer_server::Peer for Service {
         let mut inbound = request.into_inner();
         tokio::select! {
             reply = receive_snapshot(&core, &remote, &mut inbound) => reply.map(Response::new),
-            () = core.stop.cancelled() => Err(Status::unavailable("the node is stopping")),
+            () = core.stop.cancelled() => Err(stopping()),
         }
     }
 
@@ -228,7 +228,7 @@ impl peer::peer_server::Peer for Service {
             }
             Err(ProposeError::NotLeader { leader }) => Outcome::NotLeader(not_leader_reply(&core, leader)),
             Err(ProposeError::Overloaded { .. }) => return Err(Status::resource_exhausted("too many reads wait")),
-            Err(_) => return Err(Status::unavailable("the node is stopping")),
+            Err(_) => return Err(stopping()),
         };
         Ok(Response::new(ReadIndexReply { outcome: Some(outcome) }))
     }
@@ -326,7 +326,7 @@ async fn next_append(
     let Some(request) = inbound.message().await? else {
         return Ok(None);
     };
-    let core = core.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
+    let core = core.upgrade().ok_or_else(stopping)?;
     let from = match *sender {
         Some(from) => from,
         None => check_receiver(&core, request.route.as_ref())?.from,
