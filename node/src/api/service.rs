@@ -47,9 +47,13 @@ impl Handlers {
 }
 
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
+pub(crate) type RpcFuture<'a, R> = futures::future::BoxFuture<'a, RpcResult<<R as sched_proto::rpc::Rpc>::Reply>>;
 
 /// Implements a gRPC service. Each row `call(Request) = function;` generates a method that delegates to `function`. With `, after first`,
 /// the method calls `first` before. All other methods are written out by hand after the rows.
+///
+/// Each future is boxed in an inner function without the bound `'a: 'f` that `async_trait` demands. Under such a bound, rustc 1.95 proves
+/// anew for each method that all types of the node are `Send`, which took half of the time to compile this crate.
 macro_rules! serve {
     ($service:ident for $api:ident {
         $($call:ident($request:ident) = $($function:ident)::+ $(, after $first:path)?;)*
@@ -57,10 +61,15 @@ macro_rules! serve {
     $($others:tt)*) => {
         #[tonic::async_trait]
         impl $service for $api {
-            $(async fn $call(&self, request: Request<$request>) -> RpcResult<<$request as sched_proto::rpc::Rpc>::Reply> {
-                let (api, request) = self.split(request)?;
-                $($first(&api).await;)?
-                Ok(Response::new($($function)::+(&api, request).await?))
+            $(fn $call<'a: 'f, 'f>(&'a self, request: Request<$request>) -> RpcFuture<'f, $request> {
+                fn serve(this: &$api, request: Request<$request>) -> RpcFuture<'_, $request> {
+                    Box::pin(async move {
+                        let (api, request) = this.split(request)?;
+                        $($first(&api).await;)?
+                        Ok(Response::new($($function)::+(&api, request).await?))
+                    })
+                }
+                serve(self, request)
             })*
             $($others)*
         }

@@ -9,7 +9,7 @@ mod tokens;
 mod trust;
 
 use super::CallerApi;
-use super::service::{Handlers, RpcResult, serve};
+use super::service::{Handlers, RpcFuture, RpcResult, serve};
 use crate::auth::reporter;
 use crate::status::ApiError;
 use sched_core::Rejection;

@@ -2,7 +2,7 @@
 
 use super::overview::forwarded_request;
 use crate::api::CallerApi;
-use crate::api::service::{Handlers, RpcResult, serve};
+use crate::api::service::{Handlers, RpcFuture, RpcResult, serve};
 use crate::auth::end_stream_on_revocation;
 use crate::backup::{self, ChunkStream};
 use crate::leader::cluster::upgrade::highest_common_feature_level;
