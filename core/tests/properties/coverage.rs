@@ -5,7 +5,7 @@
 //! The verbs for steps are too rare for all pairs: each must only have had an effect.
 
 use crate::cluster::policy_names;
-use crate::history::{SCHEDULES, STEP_VERBS, Timing, VERBS};
+use crate::history::{History, SCHEDULES, STEP_VERBS, Timing, VERBS};
 use crate::world::{Event, Trace};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +54,18 @@ impl Coverage {
         missing.extend(STEP_VERBS.iter().map(|(verb, _)| (*verb, "effect")).chain([JOIN]));
         let possible = missing.len();
         Self { missing, possible }
+    }
+
+    /// Whether a history has both features of a missing pair on one task. This guess costs much less than to play it.
+    pub(crate) fn is_promising(&self, history: &History) -> bool {
+        let mut tasks: BTreeMap<u64, BTreeSet<&str>> = BTreeMap::new();
+        for step in &history.steps {
+            let features = tasks.entry(step.slot).or_default();
+            features.extend([step.verb, "effect", JOIN.1]);
+            features.extend(step.schedule.keys().chain(step.policies.keys()));
+            features.extend(TIMINGS.iter().filter(|(timing, _)| *timing == step.timing).map(|(_, name)| name));
+        }
+        tasks.values().any(|features| self.missing.iter().any(|(a, b)| features.contains(a) && features.contains(b)))
     }
 
     pub(crate) fn add(&mut self, trace: &Trace) {

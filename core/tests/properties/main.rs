@@ -31,7 +31,7 @@ mod world;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Histories of a default run. It goes on while pairs are missing.
+/// Histories of a default run. It goes on while pairs are missing, with histories that promise one.
 const HISTORIES: u64 = 200;
 /// Histories after which a missing pair is a failure.
 const HISTORIES_MAX: u64 = 3000;
@@ -61,6 +61,9 @@ fn properties_hold_for_all_pairs_of_features() {
     let mut released = 0;
     for seed in first.unwrap_or(1).. {
         let history = history::generate(seed);
+        if duration.is_none() && histories >= HISTORIES && seed < HISTORIES_MAX && !coverage.is_promising(&history) {
+            continue;
+        }
         let trace = world::play(&history);
         coverage.add(&trace);
         released += trace

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// does not count.
 const CPU_TIME_LIMIT: Duration = Duration::from_millis(10);
 /// Factor for an unoptimised build. `make prove` uses an optimised one and checks every rule.
-const UNOPTIMISED_BUILD_FACTOR: u32 = 10;
+const UNOPTIMISED_BUILD_FACTOR: u32 = 25;
 
 fn cpu_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
