@@ -10,7 +10,7 @@ SHELL := /bin/bash
 export PATH := $(CURDIR)/.tools/node/bin:$(PATH)
 
 # Optimised programs with assertions, in target/prove: for proofs and load generators. Always the whole workspace: a part of it selects
-# other features of the dependencies and compiles them again. PROFILE=release tests the programs that users run.
+# other features of the dependencies and compiles them again.
 PROFILE ?= prove
 PROGRAMS := cargo build --quiet --locked --profile $(PROFILE) --workspace --bins
 # What users run, in target/release. PGO=0 builds a slower node in less than half the time.

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Runs the long tests. Those of fixed length come first. The others share MINUTES (40), and cover more if they have more.
 # Each prints how much it covered; docs/contributing/proof.md explains the results. ONLY="deploy faults" compiles, and runs only these.
-# PROFILE=release tests the programs that users run, which lack the assertions of the default profile.
+# TARGET_DIR=target/release tests the programs that `make package` has built. They lack the assertions of those that are compiled here.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 
 PROFILE=${PROFILE:-prove}
+TARGET_DIR=$(realpath -m "${TARGET_DIR:-target/$PROFILE}")
+export TARGET_DIR SCHED_TEST_BINARIES=$TARGET_DIR
 failed=()
 
 prove() {
@@ -51,19 +53,19 @@ prove model built test --test model --test checker -- --nocapture
 prove deploy alone --test deploy
 # Outages of two minutes and leases of five. These tests mostly wait, so they run side by side.
 DEFAULT_LEASES=1 prove leases built test --test failover leases:: -- --nocapture --test-threads 4
-TARGET_DIR=$PWD/target/$PROFILE prove herd .tools/python/bin/python -m pytest -qs clients/conformance/herd.py
-TARGET_DIR=$PWD/target/$PROFILE prove bad-day .tools/python/bin/python -m pytest -q clients/conformance/test_bad_day.py
+prove herd .tools/python/bin/python -m pytest -qs clients/conformance/herd.py
+prove bad-day .tools/python/bin/python -m pytest -q clients/conformance/test_bad_day.py
 prove polls built test --test failover polls:: -- --nocapture
-TARGET_DIR=target/$PROFILE prove systemd tests/systemd/run.sh
-TARGET_DIR=target/$PROFILE prove import tests/import/run.sh
-TARGET_DIR=target/$PROFILE prove owners tests/import/owners.sh
+prove systemd tests/systemd/run.sh
+prove import tests/import/run.sh
+prove owners tests/import/owners.sh
 prove fresh tests/fresh.sh
-TARGET_DIR=target/$PROFILE prove kubernetes tests/kubernetes/run.sh
-TARGET_DIR=target/$PROFILE prove neighbours tests/neighbours/run.sh
+prove kubernetes tests/kubernetes/run.sh
+prove neighbours tests/neighbours/run.sh
 # With a thousand runs. `make test` runs the other tests in a browser, `make bench` has a million tasks.
 prove browser alone --test browser bulk_actions_on_thousands_of_runs_apply_once
 prove mixed scripts/mixed.sh
-TARGET_DIR=target/$PROFILE prove api tests/api.sh --max-time "$(share 5)"
+prove api tests/api.sh --max-time "$(share 5)"
 # The number of revoked tokens depends on the time: each costs a leader, in about 8 s. The other attacks have a fixed length.
 REVOCATIONS=$(($(share 5) / 8 + 1)) prove security built test --test security -- --nocapture --test-threads 2
 # Eight parsers, two at a time. The seed is fixed, as in the simulation, so a new failure is caused by a change of the code.
