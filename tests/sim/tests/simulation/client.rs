@@ -10,8 +10,8 @@ use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
     Action, AtSchedule, ClearSpoolRequest, ClientKey, DequeueRequest, EnqueueRequest, EverySchedule, Failure,
     FailureKind, InSchedule, ManualSchedule, NowSchedule, Param, PauseRequest, RequestKey, ResumeRequest, SampleAction,
-    Schedule, ShutdownRequest, StartRequest, SubmitRequest, TaskRef, TaskSpec, TaskState, TriggerRequest, action::Kind,
-    request_key, schedule::Form, task_ref,
+    Schedule, ShutdownRequest, StartRequest, SubmitRequest, TaskRef, TaskReply, TaskSpec, TaskState, TriggerRequest,
+    action::Kind, request_key, schedule::Form, task_ref,
 };
 use sched_raft::Channel;
 use sched_sim::{Environment, Port, SeededRng, client_address, env};
@@ -423,7 +423,7 @@ impl Client {
         let paused = self
             .call("pause", move |mut client| {
                 let request = request.clone();
-                async move { Ok(client.pause(request).await?.into_inner()) }
+                async move { Ok(without_condition(client.pause(request).await?.into_inner())) }
             })
             .await;
         let pause = self.chance.next_below(3_000);
@@ -434,7 +434,7 @@ impl Client {
             let _ = self
                 .call("resume", move |mut client| {
                     let request = request.clone();
-                    async move { Ok(client.resume(request).await?.into_inner()) }
+                    async move { Ok(without_condition(client.resume(request).await?.into_inner())) }
                 })
                 .await;
         }
@@ -459,7 +459,7 @@ impl Client {
         let answer = self
             .call("dequeue", move |mut client| {
                 let request = request.clone();
-                async move { Ok(client.dequeue(request).await?.into_inner()) }
+                async move { Ok(without_condition(client.dequeue(request).await?.into_inner())) }
             })
             .await;
         if let Ok(reply) = answer {
@@ -531,4 +531,9 @@ impl Client {
             })
             .await;
     }
+}
+
+/// The node reads a task's condition anew for each reply, so a run that starts between two replies changes it.
+fn without_condition(reply: TaskReply) -> TaskReply {
+    TaskReply { condition: String::new(), ..reply }
 }

@@ -121,7 +121,8 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
     answers.closing.store(true, Ordering::SeqCst);
     let rest_ms = wait_for_quiescence(&env, &targets, &recorder, &actors, &answers, healed).await;
     let leader = hosts.iter().find(|host| host.is_leader()).and_then(|host| host.replica());
-    let checked = leader.map_or(Ok(0), |leader| {
+    // A finding ends the run early. The work that is still open then would bury it under further findings.
+    let checked = leader.filter(|_| env.has_no_findings()).map_or(Ok(0), |leader| {
         verdict::check_acknowledged_tasks(&env, &leader.view(), &answers, &recorder)?;
         answers.jobs.check(&env, &leader.view())
     });
