@@ -167,6 +167,14 @@ fn check_secret_refs(
     input.map_or(Ok(()), |secret| validate_name(SECRET_INPUT_FIELD, &secret.name))
 }
 
+fn check_memory_limit(bytes: Option<u64>, least: u64) -> Result<(), Rejection> {
+    let Some(bytes) = bytes.filter(|bytes| *bytes < least) else { return Ok(()) };
+    Err(Rejection::invalid(
+        "action.limit_memory",
+        format!("{bytes}; expected at least {least}, for example 67108864 for 64 MiB"),
+    ))
+}
+
 fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Rejection> {
     let problem = if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
         "is not a name, or its value has a zero byte"
@@ -246,11 +254,7 @@ fn check_process_limits(given: &ProcessLimits) -> Result<(), Rejection> {
         return Err(Rejection::invalid("action.limit_cpu", problem));
     }
     validate_duration("action.limit_cpu", given.cpu_s.unwrap_or(0).saturating_mul(1000))?;
-    let least = limits::PROCESS_MEMORY_BYTES_MIN;
-    if let Some(bytes) = given.memory_bytes.filter(|bytes| *bytes < least) {
-        let problem = format!("{bytes}; expected at least {least}, for example 67108864 for 64 MiB");
-        return Err(Rejection::invalid("action.limit_memory", problem));
-    }
+    check_memory_limit(given.memory_bytes, limits::PROCESS_MEMORY_BYTES_MIN)?;
     let fewest = limits::PROCESS_FILES_MIN;
     if let Some(files) = given.files.filter(|files| *files < fewest) {
         let problem = format!("{files}; expected at least {fewest}, for example 256");

@@ -48,7 +48,7 @@ pub use listener::Listener;
 pub use node_key::{NodeCertificate, NodeKey};
 pub use passphrase::{EncryptedValue, SingleUseKey};
 pub use peer::Peer;
-pub use plain::PlaintextHandler;
+pub use plain::{PlaintextHandler, plain_text_response};
 pub use server::ServerTls;
 pub use token::{Secret, SecretHash, Token, TokenError};
 pub use trusted::{TrustAnchor, UntrustedServerError};

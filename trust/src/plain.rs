@@ -75,12 +75,16 @@ impl PlaintextHandler {
             _ if is_grpc(request) => return Status::unauthenticated(TLS_REQUIRED_MESSAGE).into_http(),
             _ => (StatusCode::BAD_REQUEST, format!("{TLS_REQUIRED_MESSAGE}\n")),
         };
-        let mut response = Response::new(Body::new(text));
-        *response.status_mut() = status;
-        let kind = HeaderValue::from_static("text/plain; charset=utf-8");
-        response.headers_mut().insert(header::CONTENT_TYPE, kind);
-        response
+        plain_text_response(status, Body::new(text))
     }
+}
+
+/// Returns a response whose body is declared as plain text in UTF-8.
+pub fn plain_text_response<B>(status: StatusCode, body: B) -> Response<B> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
 }
 
 /// Whether a gRPC client sent the request. Such a client needs a gRPC status, because it would report a plain HTTP response as a broken

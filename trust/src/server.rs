@@ -5,7 +5,7 @@
 
 use crate::error::Result;
 use crate::node_key::NodeCertificate;
-use crate::tls::{build_server_config, crypto_provider, tls13_required_error};
+use crate::tls::{build_server_config, signature_algorithms, tls13_required_error};
 use crate::{CLUSTER_TLS_SERVER_NAME, WebCertificate};
 use arc_swap::ArcSwap;
 use rustls::client::danger::HandshakeSignatureValid;
@@ -116,11 +116,11 @@ impl ClientCertVerifier for AnyClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &crypto_provider().signature_verification_algorithms)
+        verify_tls13_signature(message, certificate, signature, &signature_algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        crypto_provider().signature_verification_algorithms.supported_schemes()
+        signature_algorithms().supported_schemes()
     }
 }
 

@@ -3,7 +3,7 @@
 //! They are in one place so that every connection gets the same settings: TLS 1.3 only, with the cryptography of `ring`.
 
 use rustls::ServerConfig;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use std::sync::Arc;
 /// Protocols offered by ALPN. gRPC clients reject a server that does not use ALPN.
 const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-pub(crate) fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
+pub(crate) fn signature_algorithms() -> WebPkiSupportedAlgorithms {
+    ring::default_provider().signature_verification_algorithms
 }
 
 /// Returns the error with which certificate verifiers reject TLS 1.2. Servers in this crate offer only TLS 1.3.
@@ -26,7 +26,7 @@ pub(crate) fn build_server_config(
     key: PrivateKeyDer<'static>,
     clients: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(crypto_provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();

@@ -4,7 +4,7 @@ use crate::fingerprint::{Fingerprint, KeyHash};
 use crate::{CLUSTER_TLS_SERVER_NAME, tls};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
@@ -129,7 +129,7 @@ pub(crate) fn verify_chain(
         &anchors,
         above,
         VERIFICATION_TIME,
-        signature_algorithms().all,
+        tls::signature_algorithms().all,
     )?)
 }
 
@@ -163,14 +163,10 @@ impl ServerCertVerifier for TrustAnchor {
         node: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, node, signature, &signature_algorithms())
+        verify_tls13_signature(message, node, signature, &tls::signature_algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        signature_algorithms().supported_schemes()
+        tls::signature_algorithms().supported_schemes()
     }
-}
-
-fn signature_algorithms() -> WebPkiSupportedAlgorithms {
-    tls::crypto_provider().signature_verification_algorithms
 }

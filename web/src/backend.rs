@@ -14,7 +14,6 @@ use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_proto::metadata::TRACEPARENT;
 use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
-use sched_proto::v1::FailureKind;
 use sched_trust::{Fingerprint, Token};
 use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
@@ -129,7 +128,7 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
 ) -> Result<T, Problem> {
     let (sender, result) = oneshot::channel();
     node.run_blocking(caller, Box::new(move || drop(sender.send(work())))).await?;
-    result.await.map_err(|_| Problem::new(FailureKind::Internal, "the work has no result"))
+    result.await.map_err(|_| Problem::internal("the work has no result"))
 }
 
 /// Passes gRPC calls to the node that runs in this process. Each call carries the token, trace and connection details of the original HTTP

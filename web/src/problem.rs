@@ -54,6 +54,11 @@ impl Problem {
         convert::failure(kind, detail).into()
     }
 
+    /// Creates the error for a fault of the node itself.
+    pub(crate) fn internal(detail: impl ToString) -> Self {
+        Self::new(FailureKind::Internal, detail.to_string())
+    }
+
     /// Creates the error for a request that cannot be parsed. Its HTTP status is 400, whereas other invalid requests get 422.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
         let failure = Failure { field: field.to_owned(), ..convert::failure(FailureKind::Invalid, detail) };

@@ -127,11 +127,7 @@ fn is_of_other_user(from: SocketAddr, to: u16) -> bool {
 
 fn text_response(status: StatusCode, text: &str) -> Response<Body> {
     let body = Full::new(Bytes::from(format!("{text}\n")));
-    let mut response = Response::new(body.map_err(|never| match never {}).boxed_unsync());
-    *response.status_mut() = status;
-    let kind = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    response
+    sched_trust::plain_text_response(status, body.map_err(|never| match never {}).boxed_unsync())
 }
 
 /// Compares secrets in constant time.

@@ -3,7 +3,7 @@
 //! Anyone who knows a channel's URL can post to the channel. So the URL is stored as a [secret](crate::access::Secret), and like all
 //! secrets it is re-encrypted when the cluster key changes.
 
-use crate::error::StorageFault;
+use crate::error::{Rejection, StorageFault};
 use crate::limits::{CHANNELS_MAX, RECEIVERS_MAX};
 use crate::tables::{Key, View, keys, read_record};
 use crate::text::truncate_for_message;
@@ -105,11 +105,16 @@ impl Channel {
     }
 }
 
-/// Checks the name of a channel. The allowed characters ensure that a name cannot be mistaken for a URL or a list.
+/// Checks the field `name` of a request about a channel.
 ///
 /// # Errors
 /// Fails if the name is invalid. The error says which names are accepted.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub fn require_name(name: &str) -> Result<(), Rejection> {
+    check_name(name).map_err(|problem| Rejection::invalid("name", problem))
+}
+
+/// Checks the name of a channel. The allowed characters ensure that a name cannot be mistaken for a URL or a list.
+pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) && name != NO_CHANNEL {
         return Ok(());

@@ -154,36 +154,33 @@ impl GrpcServices {
 
     /// Passes a request to a service. There is no `poll_ready`, because the generated services are always ready.
     fn call(&self, service: Service, mut request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
-        if let Some(Unencoded(message)) = request.extensions_mut().remove() {
-            return self.call_unencoded(request.map(|_| message), |handlers, request| handlers.poll(request));
-        }
-        if let Some(Unencoded(message)) = request.extensions_mut().remove() {
-            return self.call_unencoded(request.map(|_| message), |handlers, request| handlers.enqueue(request));
-        }
-        if let Some(Unencoded(message)) = request.extensions_mut().remove() {
-            return self.call_unencoded(request.map(|_| message), |handlers, request| handlers.write_step(request));
-        }
-        match service {
-            Service::Scheduler => self.scheduler.clone().call(request),
-            Service::Access => self.access.clone().call(request),
-            Service::Maintenance => self.maintenance.clone().call(request),
-            Service::Workers => self.workers.clone().call(request),
-        }
+        self.call_unencoded(&mut request, |handlers, request| handlers.poll(request))
+            .or_else(|| self.call_unencoded(&mut request, |handlers, request| handlers.enqueue(request)))
+            .or_else(|| self.call_unencoded(&mut request, |handlers, request| handlers.write_step(request)))
+            .unwrap_or_else(|| match service {
+                Service::Scheduler => self.scheduler.clone().call(request),
+                Service::Access => self.access.clone().call(request),
+                Service::Maintenance => self.maintenance.clone().call(request),
+                Service::Workers => self.workers.clone().call(request),
+            })
     }
 
+    /// Takes the request and calls `handler`, if the request has an [`Unencoded`] message of the handler's type.
     fn call_unencoded<R: Rpc>(
         &self,
-        request: Request<R>,
+        request: &mut Request<Body>,
         handler: Handler<R>,
-    ) -> BoxFuture<Response<Body>, Infallible> {
+    ) -> Option<BoxFuture<Response<Body>, Infallible>> {
+        let Unencoded(message) = request.extensions_mut().remove()?;
+        let request = std::mem::take(request).map(|_| message);
         let handlers = self.handlers.clone();
-        Box::pin(async move {
+        Some(Box::pin(async move {
             Ok(handler(&handlers, tonic::Request::from_http(request)).await.map_or_else(Status::into_http, |reply| {
                 let mut response = Response::default();
                 response.extensions_mut().insert(Unencoded(reply.into_inner()));
                 response
             }))
-        })
+        }))
     }
 
     /// Passes a gRPC call to the service that its request path names. The call can come from the network, or from this node's own HTTP API

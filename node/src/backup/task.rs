@@ -92,16 +92,14 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
     let (to, cluster) = (order.backup.clone(), shared.cluster_id());
     // Open the store on another thread, because the call blocks if the folder is on an unresponsive file server.
     let store = offload(move || Store::open(&to, &cluster)).await;
-    let store = store.map_err(|status| status.message().to_owned())??;
+    let store = store.map_err(message)??;
     // Use the cluster's time in the backup's name, because pruning relies on the time in the name and this node's clock may be wrong. If
     // there is no quorum, the read barrier fails and the time may be slightly behind.
     let _ = shared.replica.read_barrier().await;
     let now = shared.metadata().now;
     let name = store.backup_name(now.as_millis());
     let caller = internal_caller(shared)?;
-    let chunks = open_backup_stream(shared, caller, internal_request(shared, request), false)
-        .await
-        .map_err(|status| status.message().to_owned())?;
+    let chunks = open_backup_stream(shared, caller, internal_request(shared, request), false).await.map_err(message)?;
     let end = upload_backup(&store, &name, chunks).await?;
     let gone = store.prune(&name, order.keep.unwrap_or(KEEP_DEFAULT).max(1)).await?;
     let mut text = format!("{}/{name}: {} bytes\n", order.backup.trim_end_matches('/'), end.bytes);
@@ -109,6 +107,10 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
         text += &format!("deleted {name}\n");
     }
     Ok(text)
+}
+
+fn message(status: tonic::Status) -> String {
+    status.message().to_owned()
 }
 
 /// Reads the passphrase from `file`. Returns an empty passphrase if `file` is `None`.
@@ -127,7 +129,7 @@ async fn upload_backup(store: &Store, name: &str, mut chunks: ChunkStream) -> Re
     let mut upload = store.begin_upload(name).await?;
 
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|status| status.message().to_owned())?;
+        let chunk = chunk.map_err(message)?;
         if let Some(end) = chunk.end {
             return upload.finish().await.map(|()| end);
         }

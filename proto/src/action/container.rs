@@ -1,6 +1,8 @@
 //! Validates container actions.
 
-use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_secret_refs};
+use super::{
+    ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_memory_limit, check_secret_refs,
+};
 use crate::limits::check_count;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, limits};
@@ -86,11 +88,7 @@ fn check_volume(volume: &Volume) -> Result<(), Rejection> {
 }
 
 fn check_container_limits(given: &ContainerLimits) -> Result<(), Rejection> {
-    let least = limits::CONTAINER_MEMORY_BYTES_MIN;
-    if let Some(bytes) = given.memory_bytes.filter(|bytes| *bytes < least) {
-        let problem = format!("{bytes}; a container needs at least {least}, for example 67108864 for 64 MiB");
-        return Err(Rejection::invalid("action.limit_memory", problem));
-    }
+    check_memory_limit(given.memory_bytes, limits::CONTAINER_MEMORY_BYTES_MIN)?;
     let least = limits::CONTAINER_MILLICPUS_MIN;
     if let Some(millicpus) = given.millicpus.filter(|millicpus| *millicpus < least) {
         let problem =

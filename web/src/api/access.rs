@@ -8,7 +8,7 @@ use sched_core::Rejection;
 use sched_core::access::Role;
 use sched_document::request::{Duration, InstantOrAge};
 use sched_document::view::{ChangedSecretView, NewToken};
-use sched_proto::v1::{self, FailureKind};
+use sched_proto::v1;
 use sched_trust::{Secret, Token};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -94,7 +94,7 @@ struct CreateToken {
 async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult {
     let role = body.role;
     let name = body.name.unwrap_or_default();
-    let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
+    let secret = Secret::generate().map_err(Problem::internal)?;
     let lifetime = body.expires_in.map(|lifetime| lifetime.ms);
     let request = v1::CreateTokenRequest {
         name: name.clone(),

@@ -4,7 +4,6 @@ use super::route::{HandlerResult, ParsedRequest, ResponseKind};
 use crate::problem::Problem;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use sched_proto::v1::FailureKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +40,7 @@ pub(super) struct Page {
 /// Responds with one page of a list, under the JSON key that the route declares. `cursor` is empty for the last page.
 pub(super) fn page_response<T: Serialize>(input: &ParsedRequest, items: Vec<T>, cursor: &str) -> HandlerResult {
     let ResponseKind::Page(name, _) = input.route.output else {
-        return Err(Problem::new(FailureKind::Internal, "the route has no pages"));
+        return Err(Problem::internal("the route has no pages"));
     };
     let next = (!cursor.is_empty()).then_some(cursor);
     let page = serde_json::json!({ name: serde_json::to_value(items).unwrap_or_default(), "next_cursor": next });

@@ -2,7 +2,7 @@
 
 use super::secret;
 use crate::access::{AllowList, EncryptedValue, Namespace};
-use crate::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
+use crate::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, require_name};
 use crate::alerts::problem::{ProblemId, ProblemKind};
 use crate::alerts::report::Incident;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -22,7 +22,7 @@ pub(super) fn set(
     version: u64,
     address: &EncryptedValue,
 ) -> Result<Reply, HandlerError> {
-    check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
+    require_name(name)?;
     let all = Channel::read_all(&ctx.staged)?;
     reject_if(
         all.len() >= CHANNELS_MAX && all.iter().all(|channel| channel.name != name),
@@ -38,7 +38,7 @@ pub(super) fn set(
 /// Deletes a channel, unless the cluster or a namespace uses it as a default. Tasks that name the deleted channel fall back to the default
 /// channels.
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
-    check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
+    require_name(name)?;
     let what = format!("channel {name:?}");
     if Channel::read(&ctx.staged, name)?.is_none() {
         return Err(Rejection::not_found(what).into());

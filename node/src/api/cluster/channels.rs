@@ -6,7 +6,7 @@ use crate::leader::alerts::notify::{Endpoint, check_relay, prepare_resolving, se
 use crate::shared::StopOnFault;
 use crate::status::{self, ApiError};
 use sched_core::Rejection;
-use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
+use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, require_name};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
@@ -50,7 +50,7 @@ pub(crate) async fn delete(
     mut call: v1::DeleteChannelRequest,
 ) -> Result<v1::DeleteChannelReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
-    check_name(&call.name).map_err(|problem| Rejection::invalid("name", problem))?;
+    require_name(&call.name)?;
     let resolving =
         api.caller.access.check_call(Call::DeleteChannel, None).ok().and_then(|()| prepare_resolving(api, &call.name));
     context.propose(api, AccessChange::DeleteChannel { name: call.name }.into()).await?;
@@ -75,7 +75,7 @@ pub(crate) async fn list(api: &CallerApi, _: v1::ListChannelsRequest) -> Result<
 }
 
 fn find(view: &impl View, name: &str) -> Result<Channel, ApiError> {
-    check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
+    require_name(name)?;
     Ok(Channel::read(view, name).or_stop().ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
 }
 

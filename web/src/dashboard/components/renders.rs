@@ -150,7 +150,7 @@ impl PageContent {
 
 /// Renders a template.
 pub(crate) fn render_template(template: &impl Template) -> Result<String, Problem> {
-    let error = |error: askama::Error| Problem::new(FailureKind::Internal, format!("a page was not rendered: {error}"));
+    let error = |error: askama::Error| Problem::internal(format!("a page was not rendered: {error}"));
     template.render().map_err(error)
 }
 

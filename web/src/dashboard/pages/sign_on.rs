@@ -168,7 +168,7 @@ async fn exchange_login_token_for_session(
     let one_time: Token = given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
     // The text of a token is always valid in a header.
     set_bearer_token(parts, &one_time.to_text());
-    let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
+    let secret = Secret::generate().map_err(Problem::internal)?;
     let request = LoginRequest {
         request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
         secret_sha256: secret.hash().0.to_vec().into(),
