@@ -11,10 +11,11 @@ use nix::unistd::{Uid, User};
 use sched_core::text::decode_text_with_bom;
 use sched_import::{CrontabPlace, Dialect, File, Manager, is_unit_link, is_unit_subfolder};
 use std::collections::BTreeMap;
+use std::fs;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 
 /// Largest size of all system files together, in bytes.
 const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -99,7 +100,7 @@ impl Reader<'_> {
             SourceSystem::Systemd => Manager::of(&path.to_string_lossy()).is_some(),
             _ => true,
         };
-        let absolute = std::path::absolute(path).ok();
+        let absolute = path::absolute(path).ok();
         let better = absolute.filter(|absolute| has_place(absolute) && !has_place(path));
         better.unwrap_or_else(|| path.to_owned())
     }
@@ -114,7 +115,7 @@ impl Reader<'_> {
         }
         let is_empty =
             system == SourceSystem::Systemd && (is_unit_link(&path.to_string_lossy()) || is_empty_unit(path));
-        let source = |open: &dyn Fn() -> io::Result<std::fs::File>| -> io::Result<Box<dyn Read>> {
+        let source = |open: &dyn Fn() -> io::Result<fs::File>| -> io::Result<Box<dyn Read>> {
             Ok(if is_empty { Box::new(io::empty()) } else { Box::new(open()?) })
         };
         let Some(Owner { name, author }) = self.find_owner(path)? else {
@@ -223,7 +224,7 @@ fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
 fn find_author(path: &Path) -> Option<u32> {
     let operator = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let trusted = [Some(0), Some(Uid::effective().as_raw()), operator];
-    let ways = [std::path::absolute(path).ok(), real_path(path)];
+    let ways = [path::absolute(path).ok(), real_path(path)];
     ways.into_iter().flatten().find_map(|way| {
         let decides = |step: &&Path| {
             let folder = step.parent().and_then(|folder| folder.metadata().ok());
@@ -252,13 +253,13 @@ fn is_fixed(path: &Path, links_left: usize) -> bool {
 /// Returns the name of the user with id `uid`, if `path` is inside that user's home folder.
 fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
     let user = User::from_uid(Uid::from_raw(uid)).ok()??;
-    let is_at_home = std::path::absolute(path).ok()?.starts_with(&user.dir) && user.dir.parent().is_some();
+    let is_at_home = path::absolute(path).ok()?.starts_with(&user.dir) && user.dir.parent().is_some();
     is_at_home.then_some(user.name)
 }
 
 /// Opens a file for import on behalf of the user `author`. Fails if the file links to another user's private file, because `author` could
 /// then read the private content in the imported task.
-fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::File> {
+fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<fs::File> {
     let file = open_regular(path)?;
     let is_other_home = |step: &Path| step.symlink_metadata().is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author);
     let mut below_author =
@@ -272,7 +273,7 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
         None => !path.ancestors().any(Path::is_symlink),
     };
     let is_public = || -> io::Result<bool> {
-        let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+        let target = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         let is_open = |folder: &Path| folder.symlink_metadata().is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0);
         // Compare inodes to check that `target` is really the open file. If the file comes from another mount namespace, its path can name
         // a different file in this process's namespace.
@@ -295,11 +296,11 @@ fn walk(
     found: &mut Vec<PathBuf>,
     left: &mut usize,
 ) -> io::Result<()> {
-    let entries = std::fs::read_dir(folder)?.take(*left + 1);
+    let entries = fs::read_dir(folder)?.take(*left + 1);
     let mut entries = entries.collect::<Result<Vec<_>, _>>()?;
     let too_many = || io::Error::other(format!("has more than {ENTRIES_MAX} entries"));
     *left = left.checked_sub(entries.len()).ok_or_else(too_many)?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
+    entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
         if entry.file_type()?.is_dir() || (system == SourceSystem::Systemd && path.is_dir()) {
@@ -341,19 +342,19 @@ fn is_empty_unit(path: &Path) -> bool {
 
 /// Opens a file only if it is a regular file, because a pipe or device could block forever. The type is checked again after opening,
 /// because the file's owner could replace the file after the first check.
-fn open_regular(path: &Path) -> io::Result<std::fs::File> {
-    let check = |of: std::fs::Metadata| {
+fn open_regular(path: &Path) -> io::Result<fs::File> {
+    let check = |of: fs::Metadata| {
         if of.is_file() { Ok(()) } else { Err(io::Error::other("is neither a file nor a folder")) }
     };
     check(path.metadata()?)?;
     let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
-    let file = std::fs::File::options().read(true).custom_flags(flags).open(path)?;
+    let file = fs::File::options().read(true).custom_flags(flags).open(path)?;
     check(file.metadata()?).map(|()| file)
 }
 
 /// Resolves the links in the folder part of a path. The file itself is not resolved, even if it is a link.
 fn real_path(path: &Path) -> Option<PathBuf> {
-    let folder = std::path::absolute(path).ok()?.parent()?.canonicalize().ok()?;
+    let folder = path::absolute(path).ok()?.parent()?.canonicalize().ok()?;
     Some(folder.join(path.file_name()?))
 }
 
@@ -370,7 +371,7 @@ fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
 
 /// Returns the reason why cron would ignore a crontab on this machine, or `None` if cron accepts it. `tests/import/owners.sh` compares
 /// these rules with the real cron programs.
-fn find_cron_refusal(path: &Path, opened: &std::fs::File, dialect: Dialect) -> io::Result<Option<&'static str>> {
+fn find_cron_refusal(path: &Path, opened: &fs::File, dialect: Dialect) -> io::Result<Option<&'static str>> {
     let (link, file) = (path.symlink_metadata()?, opened.metadata()?);
     let (root, mode) = (machine::resolve("").metadata()?.uid(), file.mode() & 0o7777);
     let (is_debian, is_cronie) = (dialect == Dialect::Debian, dialect == Dialect::Cronie);
@@ -424,7 +425,7 @@ mod tests {
         let path = folder.path().join("crontab");
         let wide: Vec<u8> = "\u{feff}é".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in ["é".into(), "\u{feff}é".into(), wide] {
-            std::fs::write(&path, &bytes).expect("written");
+            fs::write(&path, &bytes).expect("written");
             let files = read(SourceSystem::Crontab, std::slice::from_ref(&path)).expect("readable");
             assert_eq!(files[0].text, "é", "{bytes:?}");
             assert_eq!(files[0].has_bom, bytes.len() > 2, "{bytes:?}");
@@ -434,7 +435,7 @@ mod tests {
     #[test]
     fn drop_ins_in_a_linked_folder_are_read() {
         let (folder, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
-        std::fs::write(other.path().join("user.conf"), "a").expect("written");
+        fs::write(other.path().join("user.conf"), "a").expect("written");
         std::os::unix::fs::symlink(other.path(), folder.path().join("a.service.d")).expect("a link");
         let files = read(SourceSystem::Systemd, &[folder.path().to_owned()]).expect("readable");
         assert_eq!(files.len(), 1);
@@ -443,7 +444,7 @@ mod tests {
     #[test]
     fn masked_units_and_dangling_links_are_empty_files() {
         let folder = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(folder.path().join("a.service.wants")).expect("a folder");
+        fs::create_dir(folder.path().join("a.service.wants")).expect("a folder");
         for (link, target) in [("a.timer", "/dev/null"), ("a.service.wants/b.mount", "/absent")] {
             std::os::unix::fs::symlink(target, folder.path().join(link)).expect("a link");
         }
@@ -455,14 +456,14 @@ mod tests {
     fn symlink_cycles_are_skipped_and_devices_and_binary_files_refused() {
         let folder = tempfile::tempdir().expect("a folder");
         let at = |name: &str| folder.path().join(name);
-        std::fs::write(at("a.yaml"), "a").expect("written");
-        std::fs::write(at("b.txt"), "b").expect("written");
-        std::fs::create_dir(at("deep")).expect("a folder");
+        fs::write(at("a.yaml"), "a").expect("written");
+        fs::write(at("b.txt"), "b").expect("written");
+        fs::create_dir(at("deep")).expect("a folder");
         std::os::unix::fs::symlink(folder.path(), at("deep/again")).expect("a link");
         std::os::unix::fs::symlink("/dev/zero", at("zero.yaml")).expect("a link");
         let files = read(SourceSystem::Kubernetes, &[folder.path().to_owned()]).expect("readable");
         assert_eq!(files.len(), 1);
-        std::fs::write(at("c.yaml"), [0, 255]).expect("written");
+        fs::write(at("c.yaml"), [0, 255]).expect("written");
         for (path, what) in [
             (folder.path().to_owned(), "UTF-8"),
             (PathBuf::from("/dev/zero"), "neither"),

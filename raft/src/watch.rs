@@ -14,6 +14,7 @@ use sched_core::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::sleep;
 
 /// Number of bytes written to the log that triggers a snapshot, even if `snapshot_entries` is not reached yet.
 const SNAPSHOT_BYTES: u64 = 256 * 1024 * 1024;
@@ -49,7 +50,7 @@ pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
             changed = server.wait_until(|new| differs_beyond_contact(new, &metrics)) => if changed.is_err() { return },
             changed = applied.changed(), if role_may_change_on_apply(&metrics, &core) => if changed.is_err() { return },
             // A leader checks periodically whether it still has a quorum, because losing the quorum causes no event.
-            () = tokio::time::sleep(election), if metrics.state == ServerState::Leader => {}
+            () = sleep(election), if metrics.state == ServerState::Leader => {}
         }
     }
 }
@@ -136,7 +137,7 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
 /// See [`crate::Replica::release_memory_when_quiet`].
 pub(crate) async fn release_memory_when_quiet(core: Arc<RaftGroup>, has_room: impl Fn() -> bool) {
     let (mut released, mut previous) = (0, 0);
-    while core.stop.run_until_cancelled(tokio::time::sleep(QUIET_INTERVAL)).await.is_some() {
+    while core.stop.run_until_cancelled(sleep(QUIET_INTERVAL)).await.is_some() {
         let written = core.log_store.stats().bytes;
         if written - std::mem::replace(&mut previous, written) < QUIET_BYTES_MAX
             && written - released >= RELEASED_BYTES_MIN
@@ -185,7 +186,7 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
         if due && core.raft.trigger().purge_log(upto.min(snapshot)).await.is_err() {
             return;
         }
-        tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL).await;
+        sleep(LOG_SIZE_CHECK_INTERVAL).await;
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
             changed = snapshots.changed() => if changed.is_err() { return },

@@ -8,7 +8,7 @@ pub mod wording;
 use crate::access::NamespaceRules;
 use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::command::{SpoolAction, SpoolOp};
-use crate::dependencies::needs::read_task;
+use crate::dependencies::needs::{explain_wait, read_task};
 use crate::error::StorageFault;
 use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, backfill_command};
 use crate::ids::{RunId, TaskId};
@@ -464,7 +464,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Finished | RunState::Failed | RunState::Terminated => explain_ended_run(&run, &mut lines),
     }
-    crate::dependencies::needs::explain_wait(view, &run, &mut lines)?;
+    explain_wait(view, &run, &mut lines)?;
     if let Some((parent, worker)) = run.parent().zip(run.required_worker()) {
         lines.push(format!("It is the child of run {parent} for worker {worker}."));
     }

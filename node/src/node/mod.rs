@@ -380,7 +380,7 @@ async fn wait_caught_up_and_ensure_key_secret(shared: Arc<SharedNodeState>) {
 /// Returns the certificate that this node presents to browsers and monitoring tools. It covers all names that they use to reach this node.
 fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, TrustError> {
     let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = host.trim_matches(['[', ']']);
     let mut names: Vec<String> = ["localhost", "127.0.0.1", "::1", host].map(str::to_owned).into();
     names.extend(config.web_names.iter().cloned());
     names.sort();

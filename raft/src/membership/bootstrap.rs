@@ -16,6 +16,7 @@ use crate::membership::join::{self, call_hello};
 use crate::net::wire;
 use crate::role::BootstrapState;
 use crate::types::MemberInfo;
+use futures::future::join_all;
 use sched_core::text::hex;
 use sched_proto::peer::HelloReply;
 use std::collections::{BTreeMap, BTreeSet};
@@ -128,7 +129,7 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
     loop {
         let asked = list.iter().map(|address| query_member(core, address));
-        let answers = futures::future::join_all(asked).await;
+        let answers = join_all(asked).await;
         let mut replies = Vec::new();
         let mut waiting = Vec::new();
         for (address, answer) in list.iter().zip(answers) {
@@ -230,7 +231,7 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
         });
         let mut waiting = Vec::new();
         let mut all_agreed = false;
-        for (node, addresses, answer) in futures::future::join_all(answers).await {
+        for (node, addresses, answer) in join_all(answers).await {
             match answer.and_then(|reply| check_same_agreement(node, &cluster, &reply)) {
                 // A member adopts the cluster id only after it has seen all members agree. So one member that has adopted the id proves
                 // that all members have agreed.
@@ -274,7 +275,7 @@ async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgr
     for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
         let asked = others.map(|(_, addresses)| query_member(core, &addresses.peer_address));
-        let answers = futures::future::join_all(asked).await;
+        let answers = join_all(asked).await;
         let belongs =
             |answer: &Result<HelloReply, BootstrapError>| answer.as_ref().is_ok_and(|r| r.cluster == cluster[..]);
         if answers.iter().all(belongs) {

@@ -7,6 +7,7 @@
 use crate::core::{RaftGroup, not_leader_reply};
 use crate::error::RaftError;
 use crate::net::wire;
+use crate::options::{check_address, check_name};
 use crate::reads;
 use crate::role::{BootstrapState, Role};
 use crate::types::{MemberInfo, TypeConfig};
@@ -22,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 /// If a follower hears from no leader for this long, it asks the other nodes whether it is still a member.
@@ -64,7 +66,7 @@ pub(super) async fn wait_for_nodes(core: &RaftGroup, waiting: Vec<String>, messa
     }
     let new = BootstrapState::Waiting { waiting };
     core.bootstrap.send_if_modified(|state| std::mem::replace(state, new) != *state);
-    tokio::time::sleep(pause).await;
+    sleep(pause).await;
 }
 
 /// Sends join requests to the configured members, and to the leader they name, until this node is a member.
@@ -149,7 +151,7 @@ pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &Jo
 
 async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
     let (node, address) = (sender.node, &request.peer_address);
-    crate::options::check_address("peer_address", address)?;
+    check_address("peer_address", address)?;
     // Also check `core.is_removed`, which detects a removal that is committed but not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));
     if !is_removed {
@@ -205,7 +207,7 @@ pub(crate) async fn add_or_update_member(
 
 /// Checks that the expected node answers at an address. With a wrong address, two different nodes could vote under the same id.
 async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Result<MemberInfo, RaftError> {
-    crate::options::check_address("peer_address", peer_address)?;
+    check_address("peer_address", peer_address)?;
     let no = |why: String| RaftError::Membership(format!("{peer_address}: {why}"));
     let reply = call_hello(core, peer_address, node).await.map_err(no)?;
     if reply.node != node {
@@ -214,8 +216,8 @@ async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Resu
     if !reply.cluster.is_empty() && core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..]) {
         return Err(no(format!("belongs to another cluster ({})", hex(&reply.cluster))));
     }
-    crate::options::check_address("client_address", &reply.client_address)?;
-    crate::options::check_name(&reply.name)?;
+    check_address("client_address", &reply.client_address)?;
+    check_name(&reply.name)?;
     let key = wire::decode_key_hash(&reply).ok_or_else(|| no("has no valid key".to_owned()))?;
     Ok(MemberInfo {
         peer_address: peer_address.to_owned(),
@@ -255,7 +257,7 @@ pub(crate) async fn maintain_membership(core: &RaftGroup) {
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(if address_current { CONTACT_CHECK_INTERVAL } else { JOIN_RETRY_PAUSE }) => {}
+            () = sleep(if address_current { CONTACT_CHECK_INTERVAL } else { JOIN_RETRY_PAUSE }) => {}
             // Retry as soon as the leader changes, because the new leader may accept this node's new address.
             changed = roles.changed(), if !address_current => if changed.is_err() { return },
             () = core.stop.cancelled() => return,
@@ -325,7 +327,7 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
         Ok::<_, RaftError>(change.await)
     };
     let done = tokio::select! {
-        done = tokio::time::timeout(CHANGE_TIMEOUT, change) => done,
+        done = timeout(CHANGE_TIMEOUT, change) => done,
         () = core.stop.cancelled() => return Err(RaftError::stopped("shutdown was requested")),
     };
     let done = done.map_err(|_| RaftError::Timeout { what: "membership change", after_ms })?;
@@ -351,8 +353,7 @@ async fn call_within<T>(
     limit: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, String> {
-    let reply =
-        tokio::time::timeout(limit, call).await.map_err(|_| format!("no answer within {} ms", limit.as_millis()))?;
+    let reply = timeout(limit, call).await.map_err(|_| format!("no answer within {} ms", limit.as_millis()))?;
     reply.map(tonic::Response::into_inner).map_err(|status| match status.code() {
         Code::Unimplemented => {
             "is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned()

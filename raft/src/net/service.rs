@@ -10,7 +10,7 @@ use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
 use crate::membership::bootstrap::current_agreement;
 use crate::membership::join;
 use crate::transport::RemoteEnd;
-use crate::types::{LogId, Vote};
+use crate::types::{LogId, TypeConfig, Vote};
 use crate::{election, reads};
 use futures::{Stream, StreamExt, future, stream};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -28,6 +28,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
 /// The peer service of one replica. It holds only a weak reference to the Raft group, so that a connection does not keep a stopped
@@ -113,7 +114,7 @@ fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Rou
     Ok(route)
 }
 
-fn fatal_status(error: &Fatal<crate::types::TypeConfig>) -> Status {
+fn fatal_status(error: &Fatal<TypeConfig>) -> Status {
     Status::unavailable(format!("consensus has stopped on this node: {error}"))
 }
 
@@ -153,8 +154,7 @@ impl peer::peer_server::Peer for Service {
     async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Replies>, Status> {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         let mut inbound = request.into_inner();
-        let first =
-            tokio::time::timeout(CALL_TIMEOUT, inbound.message()).await.unwrap_or(Ok(None))?.unwrap_or_default();
+        let first = timeout(CALL_TIMEOUT, inbound.message()).await.unwrap_or(Ok(None))?.unwrap_or_default();
         let from = check_receiver(&core, first.route.as_ref())?.from;
         let mut heartbeats = HeartbeatStream { service: self.clone(), remote, from, accepted: None };
         let reply = heartbeats.answer(first).await?;
@@ -269,13 +269,13 @@ impl HeartbeatStream {
         // Pass the request to openraft as a stream with one item, because only its stream API reports the position of a log conflict.
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
-        let reply = match tokio::time::timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
+        let reply = match timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
             // Answer the heartbeat here, because openraft does not reply while it waits for the disk. This is safe, because the reply
             // claims only two things: this node has voted for no other leader, and it has an entry that it already acknowledged.
             Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
                 return Ok(wire::encode_append_reply(&Ok(known)));
             }
-            Err(_) => tokio::time::timeout(CALL_TIMEOUT, replies.next()).await,
+            Err(_) => timeout(CALL_TIMEOUT, replies.next()).await,
             reply => reply,
         };
         let reply = reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
@@ -322,7 +322,7 @@ async fn next_append(
     remote: &RemoteEnd,
     inbound: &mut Streaming<AppendRequest>,
     sender: &mut Option<u64>,
-) -> Result<Option<openraft::raft::AppendEntriesRequest<crate::types::TypeConfig>>, Status> {
+) -> Result<Option<openraft::raft::AppendEntriesRequest<TypeConfig>>, Status> {
     let Some(request) = inbound.message().await? else {
         return Ok(None);
     };
@@ -348,7 +348,7 @@ async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
     let committed = core.log_store.committed().map_or(0, |at| at.index);
     let has_room =
         applied.wait_for(|at| sizes.bytes_after(at.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX);
-    match core.stop.run_until_cancelled(tokio::time::timeout(CALL_TIMEOUT, has_room)).await {
+    match core.stop.run_until_cancelled(timeout(CALL_TIMEOUT, has_room)).await {
         Some(Ok(Ok(_))) => Ok(()),
         _ => Err(Status::unavailable("earlier entries are not applied yet")),
     }

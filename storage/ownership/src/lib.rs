@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+use rustix::process::geteuid;
 use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -73,7 +74,7 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
                 "is a symbolic link, which a data folder must not contain; remove it",
             ));
         }
-        let may_be_foreign = is_exempt && rustix::process::geteuid().is_root();
+        let may_be_foreign = is_exempt && geteuid().is_root();
         if !is_owned_by_current_user(&meta) && !may_be_foreign {
             return Err(wrong_owner_error(&path, &meta));
         }
@@ -90,7 +91,7 @@ fn foreign_file_error(path: &Path, problem: impl Into<String>) -> AccessError {
 }
 
 fn is_owned_by_current_user(meta: &Metadata) -> bool {
-    meta.uid() == rustix::process::geteuid().as_raw()
+    meta.uid() == geteuid().as_raw()
 }
 
 /// Removes the permissions of group and others. Root-owned folders on the path to an `exempt` folder keep their execute bits, because runs
@@ -107,7 +108,7 @@ fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Res
 }
 
 fn wrong_owner_error(path: &Path, meta: &Metadata) -> AccessError {
-    let (owner, this) = (meta.uid(), rustix::process::geteuid().as_raw());
+    let (owner, this) = (meta.uid(), geteuid().as_raw());
     let problem = format!(
         "belongs to user {owner}, but this process runs as user {this}; run it as user {owner}, or change the file's owner"
     );
@@ -139,7 +140,7 @@ mod tests {
         }
         symlink("/etc/passwd", work.join("link")).unwrap();
         restrict_to_owner(dir.path(), std::slice::from_ref(&work)).unwrap();
-        let passable = if rustix::process::geteuid().is_root() { 0o2711 } else { 0o2700 };
+        let passable = if geteuid().is_root() { 0o2711 } else { 0o2700 };
         assert_eq!([dir.path(), &inner, &work].map(mode), [passable, 0o2700, passable]);
         assert_eq!(mode(&file), 0o600);
         assert_eq!(mode(&work.join("theirs")), 0o644, "files of tasks keep their mode");
@@ -153,7 +154,7 @@ mod tests {
         let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
         assert!(error.contains("IDENTITY: is a symbolic link"), "{error}");
         fs::remove_file(&link).unwrap();
-        if !rustix::process::geteuid().is_root() {
+        if !geteuid().is_root() {
             return;
         }
         fs::write(&link, "x").unwrap();

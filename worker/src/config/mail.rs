@@ -152,6 +152,5 @@ fn check_readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
 /// Splits a validated address into host and port. Removes the brackets around an IPv6 host.
 fn split_host_port(relay: &str) -> (&str, u16) {
     let (host, port) = relay.rsplit_once(':').unwrap_or((relay, ""));
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    (bare.unwrap_or(host), port.parse().unwrap_or(0))
+    (host.trim_matches(['[', ']']), port.parse().unwrap_or(0))
 }

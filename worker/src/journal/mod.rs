@@ -23,7 +23,7 @@ pub use state::JournalState;
 
 use file::JournalFile;
 use sched_core::Timestamp;
-use sched_engine::{Event, Record, RecoveredState};
+use sched_engine::{Event, JournalInfo, Record, RecoveredState};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -99,7 +99,7 @@ pub(crate) struct Journal {
     events: mpsc::UnboundedReceiver<Event>,
     /// The journal's state as last reported by the writer thread: its id, its position, and the nonces with which the worker has requested
     /// sessions.
-    state: sched_engine::JournalInfo,
+    state: JournalInfo,
     failed: Option<String>,
     /// Keeps other processes from opening the journal.
     _lock: File,
@@ -130,7 +130,7 @@ impl Journal {
     }
 
     /// Returns the journal's id, position and session-opening nonces, which the worker sends to the leader.
-    pub(crate) fn state(&self) -> &sched_engine::JournalInfo {
+    pub(crate) fn state(&self) -> &JournalInfo {
         &self.state
     }
 

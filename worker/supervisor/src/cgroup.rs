@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
 use std::time::Duration;
 
 /// Maximum number of times to check whether a cgroup has frozen. If it has not frozen by then, the kill may miss some processes, and the
@@ -107,7 +108,7 @@ impl RunCgroup {
             if fs::read_to_string(&state).is_ok_and(|state| state.trim() == "FROZEN") {
                 break;
             }
-            std::thread::sleep(CHECK_INTERVAL);
+            sleep(CHECK_INTERVAL);
         }
         self.for_each_process(&mut |pid| {
             // Ignore the error, because the process may have ended already.
@@ -136,7 +137,7 @@ impl RunCgroup {
             if let Err(e) = self.kill() {
                 tracing::warn!(cgroup = %self.dir.display(), error = %e, "could not kill processes");
             }
-            std::thread::sleep(CHECK_INTERVAL);
+            sleep(CHECK_INTERVAL);
         }
         self.remove();
     }
@@ -145,7 +146,7 @@ impl RunCgroup {
     pub fn remove(&self) {
         for _ in 0..REMOVE_ATTEMPTS_MAX {
             match remove_tree(&self.dir) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => std::thread::sleep(CHECK_INTERVAL),
+                Err(e) if e.kind() != io::ErrorKind::NotFound => sleep(CHECK_INTERVAL),
                 _ => return,
             }
         }

@@ -224,8 +224,7 @@ impl EgressRule {
     /// # Errors
     /// Fails if the address is forbidden. The error contains the address, its kind (such as "private") and the rule.
     pub fn check_host(&self, host: &str) -> Result<(), ForbiddenAddress> {
-        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        host.parse().map_or(Ok(()), |address| self.check(address))
+        host.trim_matches(['[', ']']).parse().map_or(Ok(()), |address| self.check(address))
     }
 
     /// Checks that the rule does not list too many ranges.

@@ -2,7 +2,7 @@
 
 use super::begin_attempt;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::apply::workers::worker::update_reporting_session;
+use crate::apply::workers::worker::{is_drained, update_reporting_session};
 use crate::command::{AssignItem, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
@@ -63,7 +63,7 @@ pub(crate) fn assign_run_of_submitted_task(
 
 /// Whether a worker may get new runs: it is not drained, and its token is valid.
 fn may_get_runs(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<bool, StorageFault> {
-    if crate::apply::workers::worker::is_drained(ctx, &session.worker)? {
+    if is_drained(ctx, &session.worker)? {
         return Ok(false);
     }
     match ctx.load_access(session.principal) {

@@ -25,7 +25,7 @@ use sched_raft::Member;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Interval between comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
@@ -118,7 +118,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         // clock.
         let pause = if first { FIRST_COMPARE_RETRY_DELAY } else { pause };
         first &= verdict == ClockCheckResult::Unknown;
-        tokio::time::sleep(pause).await;
+        sleep(pause).await;
     }
 }
 
@@ -176,7 +176,7 @@ async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<C
     let asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
     // On a timeout, return the replies received so far. Although there are fewer than `enough`, they may still form a majority, because the
     // set of voters may have changed in the meantime.
-    asked.take(enough).take_until(tokio::time::sleep(FIRST_COMPARE_TIMEOUT)).collect().await
+    asked.take(enough).take_until(sleep(FIRST_COMPARE_TIMEOUT)).collect().await
 }
 
 /// Asks a voter for its current time, and retries until the voter replies. Each try looks up the voter's address again, because the address
@@ -189,7 +189,7 @@ async fn measure_skew_with_retry(shared: &SharedNodeState, node: NodeId) -> Cloc
         {
             return answer;
         }
-        tokio::time::sleep(VOTER_RETRY_DELAY).await;
+        sleep(VOTER_RETRY_DELAY).await;
     }
 }
 

@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use turns::{TURN_INTERVAL, Turns};
 
 /// Size of the first page read from the waiting queue for a priority. It is small because most batches are small. Later pages are larger.
@@ -179,7 +179,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         sleep_until_due(&term.clock, wake).await;
         let urgent_in = backlog.and_then(|priority| wake.time_until_urgent(priority, term.clock.now()));
         if let Some(wait) = urgent_in {
-            tokio::time::sleep(wait).await;
+            sleep(wait).await;
         }
         let overtaken = backlog.take_if(|_| urgent_in.is_some());
         let (began, now) = (Instant::now(), term.clock.now());
@@ -199,7 +199,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             // Planning panicked, and `offload` has logged the panic. Continue with a new planner. The old planner held only cached data.
             planner = Planner::new(term.zones.clone());
             wake.merge_earliest_due_times(heads);
-            tokio::time::sleep(RETRY_DELAY).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         planner = kept;
@@ -224,7 +224,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         }
         wake.merge_earliest_due_times(if settled == DueBatchOutcome::All { round.heads } else { heads });
         match settled {
-            DueBatchOutcome::Nothing => tokio::time::sleep(RETRY_DELAY).await,
+            DueBatchOutcome::Nothing => sleep(RETRY_DELAY).await,
             DueBatchOutcome::All if !round.full && !round.behind => sleep_until(began + BATCH_INTERVAL).await,
             DueBatchOutcome::All => wait_for_workers_to_catch_up(&term, wake, burst, ready_before_burst).await,
             DueBatchOutcome::Some => {}
@@ -248,7 +248,7 @@ async fn wait_for_workers_to_catch_up(
         if !(ITEMS_PER_BATCH + 1..8 * ITEMS_PER_BATCH).contains(&ready.saturating_sub(ready_before)) {
             return;
         }
-        tokio::time::sleep(WORKER_CATCH_UP_POLL_INTERVAL).await;
+        sleep(WORKER_CATCH_UP_POLL_INTERVAL).await;
     }
 }
 
@@ -262,7 +262,7 @@ async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
         }
         let wait = Duration::from_millis(wait.unsigned_abs()).min(SLEEP_MAX);
         tokio::select! {
-            () = tokio::time::sleep(wait) => {}
+            () = sleep(wait) => {}
             () = wake.notify.notified() => {}
         }
     }

@@ -24,6 +24,7 @@ use sched_proto::limits::BATCH_BYTES_TARGET;
 use sched_proto::v1::FailureKind;
 use sched_proto::worker::{self as pb, Attempt, FromWorker, Hello, PollReply, PollRequest, ToWorker};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -66,7 +67,7 @@ impl Poll {
             );
             return Err(status::invalid_field("queues", problem));
         }
-        let held = std::mem::take(&mut hello.held);
+        let held = mem::take(&mut hello.held);
         let running: BTreeSet<_> = keys(&held).collect();
         let completed = request.completed.iter().flat_map(|completed| &completed.attempt);
         let ended: BTreeSet<_> = keys(completed.chain(request.nacks.iter().flat_map(|nack| &nack.attempt))).collect();
@@ -290,27 +291,27 @@ impl PolledConnection {
             orders.retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
         }
         self.recorded.retain(|key| poll.ended.contains(key));
-        let tails = std::mem::take(&mut poll.request.outputs);
+        let tails = mem::take(&mut poll.request.outputs);
         let tails: BTreeMap<_, _> = tails.iter().flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
         for (key, tail) in &tails {
             self.readers.deliver(*key, tail, poll.ended.contains(key));
         }
         self.readers.expire(&poll.running);
-        let mut completed = std::mem::take(&mut poll.request.completed);
+        let mut completed = mem::take(&mut poll.request.completed);
         completed.retain(|completed| !keys(&completed.attempt).any(|key| self.recorded.contains(&key)));
         for pb::Completed { attempt, result } in &mut completed {
             if let Some((result, tail)) = result.as_mut().zip(keys(&*attempt).find_map(|key| tails.get(&key))) {
                 result.output_tail = tail.data.clone();
             }
         }
-        let before = std::mem::replace(&mut self.running, poll.running.clone());
+        let before = mem::replace(&mut self.running, poll.running.clone());
         // If the worker's previous poll listed an attempt and this poll does not, report that attempt as lost. Otherwise its run would hang
         // for as long as the worker keeps polling.
         completed.extend(before.iter().filter(|key| !poll.lists(key)).map(report_forgotten));
         FromWorker {
             completed,
-            nacks: std::mem::take(&mut poll.request.nacks),
-            progress: std::mem::take(&mut poll.request.progress),
+            nacks: mem::take(&mut poll.request.nacks),
+            progress: mem::take(&mut poll.request.progress),
             heartbeat: Some(pb::Heartbeat { seq: poll.seq() }),
             ..FromWorker::default()
         }
