@@ -176,7 +176,10 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
             "runs",
             // Calls count as created runs, but not as finished or failed ones, so these numbers would mislead.
             job::calls_of(task).is_none().then(|| {
-                format!("{} created{children}, {} finished, {} failed", task.runs_created, task.finished, task.failed)
+                format!(
+                    "{} created{children}, {} finished, {} failed or cancelled",
+                    task.runs_created, task.finished, task.failed
+                )
             }),
         ),
         ("live", Some(task.run_names(&task.live).join(" "))),

@@ -74,7 +74,7 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
                 (status.delayed, "waiting"),
                 (status.running, "running"),
                 (status.finished, "finished"),
-                (status.failed, "failed"),
+                (status.failed, "failed or cancelled"),
                 (status.lost, "lost"),
             ]),
         ),
