@@ -263,13 +263,10 @@ pub fn plan_backfill(
     loop {
         match next {
             NextOccurrence::At(at) if at <= to => {
-                reject_if(
-                    times.len() == BACKFILL_MAX,
-                    "from",
-                    format_args!(
-                        "more than {BACKFILL_MAX} occurrences lie between {from} and {to}; give a shorter range"
-                    ),
-                )?;
+                if let Some(last) = times.get(BACKFILL_MAX - 1) {
+                    let problem = format!("a backfill has at most {BACKFILL_MAX} occurrences; end this one at {last}");
+                    return Err(Rejection::invalid("to", problem));
+                }
                 times.push(at);
                 next = occurrences.next_allowed_by_calendars(at);
             }

@@ -264,7 +264,7 @@ fn backfill_covers_its_range() {
         (100, 600, 500, "after now"),
         (120, 100, 500, "after the end"),
         (101, 109, 500, "no occurrence"),
-        (0, 20_000, 30_000, "more than 1000"),
+        (0, 20_000, 30_000, "at most 1000 occurrences; end this one at 1970-01-01T02:46:30"),
     ] {
         let refused = plan(from, to, now).expect_err("refused").to_string();
         assert!(refused.contains(problem), "{refused}");
