@@ -260,15 +260,30 @@ impl Problem {
     }
 
     /// Whether it is too early to announce this problem of a local task, because its worker may yet report that it has run the task.
-    fn awaits_worker(&self, view: &impl View, task: TaskId, now: Timestamp) -> Result<bool, StorageFault> {
+    fn awaits_worker(
+        &self,
+        view: &impl View,
+        task: TaskId,
+        live: &[u64],
+        now: Timestamp,
+    ) -> Result<bool, StorageFault> {
         let age = |at| now.millis_since(at).abs();
+        let read = |number: &u64| read_record::<Run>(view, &Key::Run(RunId::new(task, *number)));
+        // A run that has lasted since the gap may have made the missed starts needless. That shows when it ends, or outlives its lease.
+        if let (Some((_, last)), Some(oldest)) = (self.report.backfill_range(), live.first())
+            && age(self.reported_at) < HOUR_MS
+            && read(oldest)?.is_some_and(|run| {
+                !run.state.is_pending() && (run.has_started_offline() || run.assigned_at <= Some(last))
+            })
+        {
+            return Ok(true);
+        }
         let is_new = age(self.since) < OFFLINE_REPORT_WAIT_MS;
         Ok(match &self.report.incident {
             // The worker's absence has an alert of its own. The run that has waited for it shows when it is back.
             Incident::Missed { range: MissedRange { first, reason: NoRunReason::Unserved(number), .. }, .. } => {
-                let waited: Option<Run> = read_record(view, &Key::Run(RunId::new(task, *number)))?;
                 let back_at =
-                    waited.and_then(|run| if run.state.is_ready() { Some(now) } else { run.last_assigned_at() });
+                    read(number)?.and_then(|run| if run.state.is_ready() { Some(now) } else { run.last_assigned_at() });
                 age(*first) < GAP_MS_MIN || age(self.reported_at.max(back_at.unwrap_or(*first))) < RETURN_WAIT_MS
             }
             Incident::Missed { .. } => is_new,
@@ -285,7 +300,9 @@ impl Problem {
             None => find_receivers(view, namespace, &[])?,
             Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task))? {
                 Some(status)
-                    if status.is_local() && self.receivers.is_empty() && self.awaits_worker(view, task, now)? =>
+                    if status.is_local()
+                        && self.receivers.is_empty()
+                        && self.awaits_worker(view, task, &status.live, now)? =>
                 {
                     Vec::new()
                 }

@@ -494,7 +494,8 @@ impl ScriptRunner {
             other => panic!("unknown verdict {other}"),
         };
         let text = |key: &str| line.options.get(key).copied().unwrap_or_default();
-        let (started_at, ended_at) = (self.now.plus_millis(-(line.number("ran").unwrap_or(1) as i64)), self.now);
+        let ended_at = line.number("ended").map_or(self.now, |ms| Timestamp::from_millis(ms as i64));
+        let started_at = ended_at.plus_millis(-(line.number("ran").unwrap_or(1) as i64));
         RunResult {
             verdict,
             exit_code: line.number("code").and_then(|code| i32::try_from(code).ok()),

@@ -8,11 +8,13 @@ use crate::call::Call;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::ledger::MissedRange;
+use crate::history::outcomes::{find_record, outcome_at};
 use crate::ids::TaskId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use crate::run::reason::NoRunReason;
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
+use crate::task::OccurrenceOutcome::Missed;
 use crate::task::{OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
@@ -159,36 +161,56 @@ impl ApplyContext<'_> {
         Problem::read(&self.staged, &ProblemId::new(ProblemKind::Missed, &status.namespace, task))
     }
 
-    /// Subtracts a new run from the task's gap if it makes up for a missed occurrence, as a backfill or an offline run does. The last such
-    /// run closes the problem.
+    /// Subtracts the starts that a run makes up for from the task's gap, and closes the problem when none is left. Call this when the run
+    /// is created, and when it has ended.
     pub(crate) fn shrink_gap(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
         if let Some(mut gap) = self.find_gap(run.id.task, status)?
             && let Incident::Missed { range, .. } = &mut gap.report.incident
-            && (range.first..=range.last).contains(&run.scheduled_at)
+            && let made_up @ 1.. = self.count_made_up(status, run, range)?
         {
-            if range.count <= 1 {
+            if range.count <= made_up {
                 return self.close_problem(&gap.id, Incident::RunsAgain);
             }
-            range.count -= 1;
+            range.count -= made_up;
             gap.reported_at = self.now();
             self.put(&gap.id.key(), &gap);
         }
         Ok(())
     }
 
-    /// Closes the problem for a task's gap if the occurrence `at` came due after it. `run` has served that occurrence: it has ended for it,
-    /// or has made it needless by still running. A gap of [`GAP_MS_MIN`] or more stays open until it is announced.
+    /// A new run, such as a backfill or an offline run, makes up for its own occurrence, unless another run has done that. An ended run
+    /// makes up for the missed starts that would have been skipped while it ran.
+    fn count_made_up(&self, status: &TaskStatus, run: &Run, gap: &MissedRange) -> Result<u64, StorageFault> {
+        let (task, at) = (run.id.task, run.scheduled_at);
+        if let (Some(start), Some(ran_ms)) = (run.started_at, run.ran_ms) {
+            let (from, to) = (start.plus_millis(1).max(gap.first), start.later_by(ran_ms));
+            let mut missed = 0;
+            // One record of each kind nearly always covers a run. If not, the count is too low, and the rest of the gap is announced.
+            for is_range in [false, true] {
+                for span in find_record(&self.staged, task, is_range, from)?.unwrap_or_default().1.into_spans() {
+                    missed += span.within(from, to).filter(|span| span.outcome == Missed).map_or(0, |span| span.count);
+                }
+            }
+            return Ok(match status.policy.task_overlap() {
+                OverlapPolicy::Skip => missed,
+                OverlapPolicy::QueueOne => missed.saturating_sub(1),
+                _ => 0,
+            });
+        }
+        let is_first = run.ended_at.is_none()
+            && (gap.first..=gap.last).contains(&at)
+            && outcome_at(&self.staged, task, at)?.is_none_or(|earlier| earlier == Missed)
+            // An occurrence has no new outcome yet while another worker still runs it.
+            && !status.reported_offline.values().any(|reported| *reported == at);
+        Ok(is_first.into())
+    }
+
+    /// Closes the problem for a task's gap if `run` shows that the task was served at `at`, after the gap. A gap of [`GAP_MS_MIN`] or more
+    /// stays open until it is announced.
     pub(crate) fn close_gap(&mut self, status: &TaskStatus, run: &Run, at: Timestamp) -> Result<(), StorageFault> {
         let Some(gap) = self.find_gap(run.id.task, status)? else {
             return Ok(());
         };
-        // A worker does not report the starts that it skips for an overlap, so the gap of such a task cannot be counted down.
-        if run.has_started_offline()
-            && status.policy.task_overlap() != OverlapPolicy::Allow
-            && status.period_ms().is_some_and(|period| run.ran_ms >= Some(period))
-        {
-            return self.close_problem(&gap.id, Incident::RunsAgain);
-        }
         if status.recent.missed_at >= Some(at) {
             return Ok(());
         }

@@ -179,6 +179,7 @@ impl ApplyContext<'_> {
         let shows_health = status.shows_health(old);
         if shows_health {
             status.recent.record_run_end(state, new.ran_ms, now);
+            self.shrink_gap(status, &new)?;
             self.close_gap(status, &new, new.scheduled_at)?;
         }
         if shows_health && state != RunState::Terminated {

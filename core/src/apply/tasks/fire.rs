@@ -12,6 +12,7 @@ use crate::run::reason::{NoRunReason, StopReason};
 use crate::tables::{BacklogPeriod, SchedulerMetadata};
 use crate::task::{MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
+use crate::workers::lease::with_margin_ms;
 
 pub(crate) fn fire_due_tasks(
     ctx: &mut ApplyContext<'_>,
@@ -137,9 +138,11 @@ fn fire_task(
                 ctx.report_missed(id, &status, &missed)?;
                 continue;
             }
-            // A task whose run never ends gets no new run that could close the problem of an earlier gap.
+            // A task whose run never ends gets no new run that could close the problem of an earlier gap. That run may have died with its
+            // machine by now, but it was alive one lease ago.
             if let NoRunReason::Overlap(number) = reason {
-                ctx.close_gap(&status, &ctx.listed_run(RunId::new(id, number))?, *at)?;
+                let alive_at = at.plus_millis(-with_margin_ms(status.lease_ms()).cast_signed());
+                ctx.close_gap(&status, &ctx.listed_run(RunId::new(id, number))?, alive_at)?;
             }
             ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
             ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
