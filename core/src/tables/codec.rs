@@ -177,7 +177,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 13;
+pub const VERSION: u8 = 14;
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still read their journals after the nodes'
 /// format changes.
 const JOURNAL_VERSION: u8 = 3;

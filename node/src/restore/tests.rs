@@ -196,13 +196,13 @@ fn backup_header_encoding_is_stable() {
     let hex = |head: &BackupHeader| {
         codec::encode(Kind::Backup, head).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    let golden = "280d05312e302e3001fd00a0b83046030000026162008dedcad7";
+    let golden = "280e05312e302e3001fd00a0b8304603000002616200ba6bd4c0";
     assert_eq!(hex(&head(StoredKeys::None)), golden);
-    let golden = "280d05312e302e3001fd00a0b83046030000026162010201026a27329b";
+    let golden = "280e05312e302e3001fd00a0b830460300000261620102010209160e50";
     assert_eq!(hex(&head(StoredKeys::Plain(vec![1, 2]))), golden);
     // "canary", encrypted with the passphrase.
-    let golden = "280d05312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070707070716307b69f78721c978e07509\
-         d2a958ff37aff2162727f12b339f14";
+    let golden = "280e05312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070707070716307b69f78721c978e07509\
+         d2a958ff37aff2162727f1f2c7a232";
     let digit = |at: usize| u8::from_str_radix(&golden[at..at + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..golden.len()).step_by(2).map(digit).collect();
     let read: BackupHeader = codec::decode(Kind::Backup, &bytes).unwrap();

@@ -167,8 +167,8 @@ mod tests {
             applied: AppliedState { last: Some(position), membership: vec![1, 2] },
             files: vec![file],
         };
-        let golden = "240d0734322d372d61620107002a020102010a3030303031322e737374fb2c010909090909090909090909090909090909090909090909\
-             090909090909090909f4c59e37";
+        let golden = "240e0734322d372d61620107002a020102010a3030303031322e737374fb2c010909090909090909090909090909090909090909090909\
+             090909090909090909ca5559bf";
         assert_eq!(sched_core::text::hex(&manifest.encode()), golden);
     }
 
