@@ -17,7 +17,7 @@ use crate::run::Run;
 use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use crate::run::reason::{Cause, NoRunReason, RunReason};
 use crate::tables::{Key, Table, View, decode_record, read_record};
-use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, TaskStatus};
+use crate::task::{NotifyRule, NotifyTarget, OverlapPolicy, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -264,16 +264,17 @@ impl Problem {
         &self,
         view: &impl View,
         task: TaskId,
-        live: &[u64],
+        status: &TaskStatus,
         now: Timestamp,
     ) -> Result<bool, StorageFault> {
         let age = |at| now.millis_since(at).abs();
         let read = |number: &u64| read_record::<Run>(view, &Key::Run(RunId::new(task, *number)));
         // A run that has lasted since the gap may have made the missed starts needless. That shows when it ends, or outlives its lease.
-        if let (Some((_, last)), Some(oldest)) = (self.report.backfill_range(), live.first())
+        if let (Some((_, last)), Some(oldest)) = (self.report.backfill_range(), status.live.first())
+            && status.policy.task_overlap() != OverlapPolicy::Allow
             && age(self.reported_at) < HOUR_MS
             && read(oldest)?.is_some_and(|run| {
-                !run.state.is_pending() && (run.has_started_offline() || run.assigned_at <= Some(last))
+                !run.state.is_pending() && (run.has_started_offline() || run.last_assigned_at() <= Some(last))
             })
         {
             return Ok(true);
@@ -302,7 +303,7 @@ impl Problem {
                 Some(status)
                     if status.is_local()
                         && self.receivers.is_empty()
-                        && self.awaits_worker(view, task, &status.live, now)? =>
+                        && self.awaits_worker(view, task, &status, now)? =>
                 {
                     Vec::new()
                 }

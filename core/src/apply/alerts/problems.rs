@@ -215,7 +215,7 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         let range = gap.report.backfill_range();
-        if range.is_some_and(|(first, _)| run.assigned_at.unwrap_or(at).millis_since(first) >= GAP_MS_MIN)
+        if range.is_some_and(|(first, _)| run.last_assigned_at().unwrap_or(at).millis_since(first) >= GAP_MS_MIN)
             && gap.receivers.is_empty()
             && !find_receivers(&self.staged, &status.namespace, &status.policy.notify)?.is_empty()
         {

@@ -139,9 +139,11 @@ fn fire_task(
                 continue;
             }
             // A task whose run never ends gets no new run that could close the problem of an earlier gap. That run may have died with its
-            // machine by now, but it was alive one lease ago.
-            if let NoRunReason::Overlap(number) = reason {
-                let alive_at = at.plus_millis(-with_margin_ms(status.lease_ms()).cast_signed());
+            // machine by now, but it was alive one lease ago, unless a new leader has restarted its lease since.
+            let alive_at = at.plus_millis(-with_margin_ms(status.lease_ms()).cast_signed());
+            if let NoRunReason::Overlap(number) = reason
+                && alive_at >= leader_since
+            {
                 ctx.close_gap(&status, &ctx.listed_run(RunId::new(id, number))?, alive_at)?;
             }
             ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
