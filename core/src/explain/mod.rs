@@ -310,7 +310,7 @@ fn explain_history(
     }
     let (finished, failed) = (status.finished, status.failed);
     if finished + failed > 0 {
-        lines.push(format!("Runs so far: {finished} finished, {failed} failed."));
+        lines.push(format!("Runs so far: {finished} finished, {failed} failed or cancelled."));
     }
     if let Some(failed) = last_failure(view, id, status)? {
         lines.extend(explain_run(view, failed)?.unwrap_or_default());

@@ -37,7 +37,7 @@ pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
         let _ = writeln!(text, "tasks        {} ({} waiting)", meta.tasks, meta.waiting);
         let live =
             format!("{} ready, {} running, {} delayed, {} lost", meta.ready, meta.running, meta.delayed, meta.lost);
-        let _ = writeln!(text, "runs         {live}, {} finished, {} failed", meta.finished, meta.failed);
+        let _ = writeln!(text, "runs         {live}, {} finished, {} failed or cancelled", meta.finished, meta.failed);
         let _ = writeln!(text, "spool        {} operations", meta.spool_len());
     }
     for finding in &findings {
