@@ -44,6 +44,8 @@ fn quorum_loss_raises_an_alarm_that_clears_on_recovery() {
         cluster.cli_ok(&["channel", "set", "away", "http://127.0.0.1:9/", "--format=slack"]).await?;
         cluster.cli_ok(&["config", "set", "notify=ops,away"]).await?;
         let survivor = cluster.follower().await?;
+        // A follower can lag by half a second. A read makes it catch up, so that it knows the channels.
+        cluster.cli_ok_at(survivor, &["channel", "list"]).await?;
         let others: Vec<usize> = (0..3).filter(|index| *index != survivor).collect();
         for other in &others {
             cluster.kill9(*other).await?;
