@@ -38,7 +38,10 @@ pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
     let mut found = Vec::from_iter(examine_quorum(snapshot));
     examine_scheduler(snapshot, &mut found);
     found.extend(snapshot.members.iter().flat_map(examine_member));
-    examine_membership(snapshot, &mut found);
+    if snapshot.members.iter().filter(|health| health.member.voter).count() == 2 {
+        let text = "two voters: the loss of either stops the cluster";
+        found.push(Finding::new(Membership, text, "use one, three or five"));
+    }
     examine_zone_data(snapshot, &mut found);
     found.extend(find_diverged_replicas(&snapshot.replica_hashes, |node| {
         let health = snapshot.members.iter().find(|health| health.member.node.0 == node);
@@ -130,16 +133,6 @@ pub(crate) fn examine_member(health: &MemberHealth) -> Vec<Finding> {
         add(FaultyWorker, format!("worker {:?} of node {name} takes no runs: {}", fault.worker, fault.reason), advice);
     }
     found
-}
-
-fn examine_membership(snapshot: &Snapshot, found: &mut Vec<Finding>) {
-    if snapshot.members.iter().filter(|health| health.member.voter).count() == 2 {
-        found.push(Finding::new(
-            Membership,
-            "two voters: the loss of either stops the cluster",
-            "use one, three or five",
-        ));
-    }
 }
 
 /// Reports time zone data that is outdated or differs between nodes. If the data differs, a new leader could compute different run times.

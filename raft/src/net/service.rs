@@ -141,10 +141,7 @@ impl peer::peer_server::Peer for Service {
 
     type AppendStreamStream = Replies;
 
-    async fn append_stream(
-        &self,
-        request: Request<Streaming<AppendRequest>>,
-    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+    async fn append_stream(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Replies>, Status> {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         Ok(Response::new(append_stream(core, remote, request.into_inner()).await))
     }

@@ -16,6 +16,7 @@ use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
+use std::mem::take;
 
 impl ApplyContext<'_> {
     /// Resolves and validates a task's upstream tasks, and replaces those in `status`. The caller must store `status`.
@@ -30,7 +31,7 @@ impl ApplyContext<'_> {
             _ => "schedule.after",
         };
         let invalid = |problem: String| Rejection::invalid(field, problem);
-        let previous = std::mem::take(&mut status.waits_for);
+        let previous = take(&mut status.waits_for);
         let mut has_runs_to_follow = false;
         for upstream in upstreams {
             let (id, upstream_status) = match self.find_task(upstream) {
@@ -74,7 +75,7 @@ impl ApplyContext<'_> {
 
     /// Registers a task as a dependent of each of its upstream tasks. The caller must store `status`.
     pub(crate) fn wait_for_upstreams(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
-        for upstream in std::mem::take(&mut status.waits_for) {
+        for upstream in take(&mut status.waits_for) {
             let Some(old) = self.find_status(upstream)? else {
                 status.fail_reason = Some(NoRunReason::UpstreamDeleted(upstream));
                 continue;
@@ -139,7 +140,7 @@ impl ApplyContext<'_> {
 
     /// Unregisters a task as a dependent of its upstream tasks. The caller must store `status`.
     pub(crate) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
-        for upstream in std::mem::take(&mut status.waits_for) {
+        for upstream in take(&mut status.waits_for) {
             self.delete(&Key::Dependent(upstream, id));
             if let Some(old) = self.find_status(upstream)? {
                 let mut new = old.clone();

@@ -16,6 +16,7 @@ use sched_core::run::queue::Isolation;
 use sched_core::tables::View;
 use sched_core::workers::session::serves_queue;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 
 /// Sort key for choosing a worker: whether it is full, its used slots, and its session. The least loaded worker comes first. Full workers,
 /// which can only prefetch runs, come last.
@@ -248,7 +249,7 @@ impl Slots<'_> {
     /// Loads each namespace's limit on concurrent runs. If there were no limits before, this also reloads all attempts from the tables. The
     /// reload ensures that a run is counted even if its worker has not yet connected to this leader.
     pub(in crate::leader) fn load_limits(&mut self, view: &impl View) -> Result<(), StorageFault> {
-        let had_none = std::mem::take(&mut self.0.shares.limits).is_empty();
+        let had_none = take(&mut self.0.shares.limits).is_empty();
         let limits = state::running_limits(view)?;
         if limits.iter().all(|(_, limit)| limit.is_none()) {
             return Ok(());
@@ -318,7 +319,7 @@ impl Slots<'_> {
 
     /// Frees the slots of the [`Reservation`](super::Reservation)s that were dropped.
     pub(in crate::leader) fn end_reservations(&mut self) {
-        for id in std::mem::take(&mut self.0.ended_reservations) {
+        for id in take(&mut self.0.ended_reservations) {
             self.0.update_session(id, |entry| {
                 entry.reserved = entry.reserved.saturating_sub(1);
                 entry.forget_progress_of_runs_without_slot();
@@ -328,7 +329,7 @@ impl Slots<'_> {
 
     /// Returns the workers that have become available since the last call, because they now have a free slot or room to prefetch a run.
     pub(in crate::leader) fn take_freed(&mut self) -> BTreeSet<SessionId> {
-        std::mem::take(&mut self.0.index.freed)
+        take(&mut self.0.index.freed)
     }
 
     /// Records whether the dispatcher still has unassigned ready runs that may fit the free slots.
