@@ -28,17 +28,30 @@ mod shrink;
 mod state;
 mod world;
 
-use std::collections::BTreeSet;
+use history::History;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Histories of a default run. It goes on while pairs are missing, with histories that promise one.
 const HISTORIES: u64 = 200;
 /// Histories after which a missing pair is a failure.
 const HISTORIES_MAX: u64 = 3000;
+/// Histories that are played side by side. The number is fixed, so that every machine plays the same seeds.
+const BATCH: usize = 4;
 
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+}
+
+/// Plays each history on a thread of its own, and returns it with its seed and its trace, in the given order.
+fn play_side_by_side(histories: impl Iterator<Item = (u64, History)>) -> VecDeque<(u64, History, world::Trace)> {
+    let play = |(seed, history)| {
+        let trace = world::play(&history);
+        (seed, history, trace)
+    };
+    let threads: Vec<_> = histories.map(|history| std::thread::spawn(move || play(history))).collect();
+    threads.into_iter().map(|thread| thread.join().expect("`play` catches panics")).collect()
 }
 
 #[test]
@@ -59,12 +72,16 @@ fn properties_hold_for_all_pairs_of_features() {
     let (began, mut coverage) = (Instant::now(), coverage::Coverage::new());
     let (mut failures, mut histories, mut lines) = (BTreeSet::new(), 0, 0);
     let mut released = 0;
-    for seed in first.unwrap_or(1).. {
-        let history = history::generate(seed);
-        if duration.is_none() && histories >= HISTORIES && seed < HISTORIES_MAX && !coverage.is_promising(&history) {
+    let mut candidates = (first.unwrap_or(1)..).map(|seed| (seed, history::generate(seed)));
+    let mut played = VecDeque::new();
+    loop {
+        let Some((seed, history, trace)) = played.pop_front() else {
+            let is_wanted = |(seed, history): &(u64, History)| {
+                duration.is_some() || histories < HISTORIES || *seed >= HISTORIES_MAX || coverage.is_promising(history)
+            };
+            played = play_side_by_side(candidates.by_ref().filter(is_wanted).take(if is_replay { 1 } else { BATCH }));
             continue;
-        }
-        let trace = world::play(&history);
+        };
         coverage.add(&trace);
         released += trace
             .events

@@ -6,7 +6,7 @@ use crate::script::ScriptRunner;
 use crate::state::{Kind, Origin, Outcome, OutcomeKind, Phase, Run, RunKey, State, Task, run_word};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// Rounds after which a duty of the leader counts as endless. A history has fewer occurrences and runs than this.
 const ROUNDS_MAX: usize = 2000;
@@ -31,8 +31,8 @@ pub(crate) struct Event {
     pub(crate) task: Option<u64>,
     pub(crate) is_repetition: bool,
     pub(crate) effects: Effects,
-    pub(crate) before: Rc<State>,
-    pub(crate) after: Rc<State>,
+    pub(crate) before: Arc<State>,
+    pub(crate) after: Arc<State>,
 }
 
 impl Event {
@@ -139,7 +139,7 @@ fn worker_name(words: &str) -> &str {
 
 struct World {
     runner: ScriptRunner,
-    state: Rc<State>,
+    state: Arc<State>,
     now: i64,
     unit_ms: i64,
     has_jobs: bool,
@@ -157,7 +157,7 @@ struct World {
 pub(crate) fn play(history: &History) -> Trace {
     let mut world = World {
         runner: ScriptRunner::new(),
-        state: Rc::default(),
+        state: Arc::default(),
         // Leaves a past to backfill.
         now: 20 * history.unit_ms + 500,
         unit_ms: history.unit_ms,
@@ -195,7 +195,7 @@ impl World {
         let is_accepted = !effects.is_refused;
         let before = self.state.clone();
         if !line.starts_with('#') && !["plan-release", "new-releaser"].contains(&&*line) {
-            self.state = Rc::new(cluster::read_state(&self.runner, self.now));
+            self.state = Arc::new(cluster::read_state(&self.runner, self.now));
         }
         let created = self.state.tasks.keys().find(|id| !before.tasks.contains_key(id));
         self.events.push(Event {
