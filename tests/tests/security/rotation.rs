@@ -2,6 +2,7 @@
 
 use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
+use sched_client::ClientError;
 use sched_proto::v1;
 use sched_tests::load::{Arrival, Enqueue, Lateness, SubmitMode};
 use sched_tests::{Cluster, Plan, binaries, cli, eventually, is_prove_run, scenario, tasks};
@@ -76,8 +77,12 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
         })
         .await?;
         cluster.use_key(&key)?;
-        cluster.wait_until_ready().await?;
-        ensure!(check_submit_accepted(cluster, &user).await.is_err(), "the old fingerprint still works");
+        // The rotation waits only for a majority. A node that lags presents its old certificate until it has the new key.
+        for node in &cluster.nodes {
+            eventually("the node presents the new key", ROTATION_TIMEOUT, async || node.status().await).await?;
+        }
+        let refusal = check_submit_accepted(cluster, &user).await.err().context("the old fingerprint still works")?;
+        ensure!(matches!(refusal.downcast_ref(), Some(ClientError::Untrusted { .. })), "{refusal:#}");
         check_submit_accepted(cluster, &newest).await
     });
 }
