@@ -87,6 +87,23 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
     });
 }
 
+/// A client does not retry after an untrusted certificate, so the caller's next command would fail.
+#[test]
+fn leader_drops_the_old_key_before_it_confirms_a_rotation_at_once() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let file = paths::cluster_key_path(&cluster.nodes[0].data);
+        // The node's periodic upkeep also drops the key, and is often fast enough to hide the fault.
+        for _ in 0..20 {
+            let old = file.with_file_name(format!("cluster-{}.key", cluster.keys.admin().cluster));
+            request_rotation(cluster, true).await?;
+            ensure!(!old.exists(), "the node still has the old key");
+            cluster.use_key(&ClusterKey::read(&file)?.context("there is no key")?)?;
+            cluster.nodes[0].status().await?;
+        }
+        Ok(())
+    });
+}
+
 #[test]
 fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {

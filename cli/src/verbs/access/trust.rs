@@ -7,7 +7,6 @@ use crate::output;
 use crate::verbs::{CommandContext, confirm, require_terminal};
 use crate::view::access as view;
 use sched_client::{ClientError, v1};
-use sched_trust::Fingerprint;
 
 pub(in crate::verbs) async fn rotate_cluster_key(
     cluster: &CommandContext,
@@ -45,14 +44,8 @@ pub(in crate::verbs) async fn rotate_cluster_key(
     for token in reply.valid_tokens {
         output::print_message(&format!("  {token}"));
     }
-    match newest.parse() {
-        Ok(new) => update_context_fingerprints(old, new),
-        Err(_) => Ok(()),
-    }
-}
-
-/// Replaces the old cluster fingerprint with the new fingerprint in the user's saved logins.
-fn update_context_fingerprints(old: Fingerprint, new: Fingerprint) -> Result<(), CliError> {
+    // Give the user's saved logins the new fingerprint.
+    let Ok(new) = newest.parse() else { return Ok(()) };
     contexts::update(&contexts::contexts_path()?, |contexts| {
         let of_cluster = contexts.contexts.values_mut().filter(|context| context.token.cluster == old);
         of_cluster.for_each(|context| context.token.cluster = new);
