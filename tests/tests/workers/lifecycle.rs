@@ -204,7 +204,8 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         await_worker(cluster, "a1", "is back", is_connected).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs_on_a2(&runs[0]), "{runs}");
+        // The cleanup after the test finds processes by their working folder, and one of these has left it.
         cluster.cli_ok(&["dequeue", "--kill", &id.to_string()]).await?;
-        Ok(())
+        witness.wait_until_all_exited(EVENT_TIMEOUT).await.map(drop)
     });
 }
