@@ -1,6 +1,6 @@
 // Attack 22: a token used twice, a stolen cookie after its token was revoked, a form from another site.
 import { createServer } from 'node:http';
-import { assert, cli, enqueue, json, nodes, test, ui } from './support.mjs';
+import { assert, cli, enqueue, json, newTab, nodes, test, ui } from './support.mjs';
 
 const login = async role => json('token', 'create', 'ann', '--role', role);
 
@@ -67,8 +67,9 @@ await test('sessions', async open => {
   await thief.goto(`https://${nodes[0]}/ui/now`);
   assert.match(thief.url(), /ui\/now/);
   await cli('token', 'revoke', cookie.value.split('_')[2]);
-  await thief.goto(`https://${nodes[0]}/ui/now`);
-  assert.match(thief.url(), /\/login/);
+  const tab = await newTab(thief);
+  await tab.goto(`https://${nodes[0]}/ui/now`);
+  assert.match(tab.url(), /\/login/);
 
   // The link of `schedcli ui` works once, too.
   const link = await ui();

@@ -3,7 +3,7 @@ import { execFile } from 'node:child_process';
 import { dirname } from 'node:path';
 import { promisify } from 'node:util';
 import { identify, signOn, startProvider } from './provider.mjs';
-import { accessible, ask, assert, cli, enqueue, json, nodes, test, until } from './support.mjs';
+import { accessible, ask, assert, cli, enqueue, json, newTab, nodes, test, until } from './support.mjs';
 
 const run = line => cli(...line.split(' '));
 
@@ -100,15 +100,16 @@ await test('sign-on', async open => {
   await signOn(eve, 'eve', { name: 'partner' });
   assert.equal(await isLoggedIn(eve), true);
   await run('token revoke --name partner:eve@example.org');
-  assert.equal(await isLoggedIn(eve), false);
+  const revoked = await newTab(eve);
+  assert.equal(await isLoggedIn(revoked), false);
 
   // While the provider is down, logins stay, and an admin can end them.
   provider.stop();
-  await eve.getByRole('link', { name: 'Sign on with company' }).click();
-  assert.match(await eve.textContent('#problem'), /does not answer/);
+  await revoked.getByRole('link', { name: 'Sign on with company' }).click();
+  assert.match(await revoked.textContent('#problem'), /does not answer/);
   await run('sso disallow company groups=shop');
-  assert.deepEqual([await isLoggedIn(ann), await isLoggedIn(sam)], [false, true]);
+  assert.deepEqual([await isLoggedIn(await newTab(ann)), await isLoggedIn(sam)], [false, true]);
   await assert.rejects(shell('schedcli list'), /revoked/);
   await run('sso delete company');
-  assert.equal(await isLoggedIn(sam), false);
+  assert.equal(await isLoggedIn(await newTab(sam)), false);
 });

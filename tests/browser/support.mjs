@@ -112,6 +112,9 @@ export async function accessible(page) {
   assert.deepEqual(found, [], page.url());
 }
 
+/** Opens a tab with the cookies of a page. A page whose login has ended goes to the login form by itself, which interrupts a `goto`. */
+export const newTab = page => page.context().newPage();
+
 /** Presses a button, or opens a part of the page, by its whole name. */
 export const press = (page, name) => page.locator('button, summary').filter({ hasText: new RegExp(`^\\s*${name}\\s*$`) }).first().click();
 
