@@ -50,7 +50,7 @@ fix: setup ## apply formatting and clippy's suggestions
 
 golden: build ## rewrite the expected output of golden tests; review the diff
 	@export UPDATE_GOLDEN=1
-	cargo test --locked --workspace --test golden --test encoding --test files --test command_line --bin schedcli
+	cargo test --locked --workspace --test golden --test encoding --test origins --test files --test command_line --bin schedcli
 	cargo test --locked --workspace --lib -- openapi settings_doc_page calls_and_fields_are_only_added
 	git --no-pager diff --stat
 
