@@ -126,7 +126,8 @@ class Cluster:
     def cli(self, *arguments: str, node: int | None = None) -> str:
         """Runs schedcli, and returns what it printed."""
         endpoints = self.endpoints if node is None else self.addresses[node]
-        command = [str(BINARIES / "schedcli"), "--endpoint", endpoints, *arguments]
+        # A busy machine can starve a node for longer than the default deadline.
+        command = [str(BINARIES / "schedcli"), "--endpoint", endpoints, "--deadline=50s", *arguments]
         # Linux shares processors among sessions. In ours, it would split one share with all tests, and could miss its timeout.
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, start_new_session=True)
         assert done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"

@@ -76,7 +76,7 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
     half = FAILING // 2
 
     def schedcli(line: str) -> str:
-        return three.cli("--deadline=30s", *line.split())
+        return three.cli(*line.split())
 
     def job() -> Any:
         return three.json("get", "shop.charge")["job"]

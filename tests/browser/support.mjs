@@ -14,9 +14,9 @@ const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa'];
 export const nodes = JSON.parse(process.env.TEST_NODES);
 export const pages = ['now', 'tasks', 'runs', 'jobs', 'timeline', 'workers', 'channels', 'cluster'];
 
-/** Runs schedcli and returns what it prints. */
+/** Runs schedcli and returns what it prints. A busy machine can starve a node for longer than the default deadline. */
 export async function cli(...words) {
-  const { stdout } = await promisify(execFile)(process.env.TEST_CLI, words, { maxBuffer: 64 << 20 });
+  const { stdout } = await promisify(execFile)(process.env.TEST_CLI, ['--deadline=60s', ...words], { maxBuffer: 64 << 20 });
   return stdout;
 }
 

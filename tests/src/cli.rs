@@ -9,8 +9,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Timeout of a command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a command. It is longer than the deadline of its calls, so that the command can say what it has waited for.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Success.
 pub const SUCCESS: i32 = 0;
@@ -91,7 +91,7 @@ pub fn command(arguments: &[&str]) -> Result<Command> {
 /// Runs a command that needs no cluster.
 ///
 /// # Errors
-/// The command cannot be started, or does not end within a minute.
+/// The command cannot be started, or does not end in time.
 pub async fn run_without_cluster(arguments: &[&str]) -> Result<CliOutput> {
     run(command(arguments)?, None).await
 }
@@ -99,7 +99,7 @@ pub async fn run_without_cluster(arguments: &[&str]) -> Result<CliOutput> {
 /// Runs a command to its end.
 ///
 /// # Errors
-/// The command cannot be started, or does not end within a minute.
+/// The command cannot be started, or does not end in time.
 pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<CliOutput> {
     let arguments: Vec<_> = command.as_std().get_args().map(|argument| argument.to_string_lossy()).collect();
     let line = format!("schedcli {}", arguments.join(" "));

@@ -18,6 +18,10 @@ use tokio::process::Command;
 
 /// Longest time for a cluster to form or elect a leader, on two busy cores.
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
+/// Deadline of a test's calls. A busy machine can starve a node for longer than the 5 s that users have by default.
+const CALL_DEADLINE: Duration = Duration::from_secs(60);
+/// [`CALL_DEADLINE`] for `schedcli`.
+const DEADLINE_FLAG: &str = "--deadline=60s";
 /// Environment variable that keeps the folders of failed tests.
 const KEEP_VARIABLE: &str = "SCHED_TEST_KEEP";
 
@@ -339,7 +343,7 @@ impl Cluster {
     /// # Errors
     /// The client does not accept the addresses.
     pub fn client(&self) -> Result<Client> {
-        self.client_with(Options::default())
+        self.client_as(self.keys.admin())
     }
 
     /// Returns a client for reading all that a test has stored. On a busy machine, unoptimised nodes need longer for a page of a thousand
@@ -349,7 +353,7 @@ impl Cluster {
     /// The client does not accept the addresses.
     pub fn bulk_read_client(&self) -> Result<Client> {
         self.client_with(Options {
-            deadline: Duration::from_secs(60),
+            deadline: CALL_DEADLINE,
             attempt_timeout: Duration::from_secs(15),
             ..Options::default()
         })
@@ -368,10 +372,10 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::client`].
     pub fn client_as(&self, token: &Token) -> Result<Client> {
-        keys::client(self.endpoints(), Options::default(), token)
+        keys::client(self.endpoints(), Options { deadline: CALL_DEADLINE, ..Options::default() }, token)
     }
 
-    /// Runs `schedcli` against all nodes.
+    /// Runs `schedcli` against all nodes. A test that expects the deadline to pass sets `--deadline` itself.
     ///
     /// # Errors
     /// The command cannot be started, or does not end in time.
@@ -400,10 +404,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::cli`].
     pub async fn cli_with_input(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<CliOutput> {
-        let mut command = cli::command(arguments)?;
-        self.keys.set_credentials(&mut command);
-        command.env("SCHED_ENDPOINT", self.endpoints().join(","));
-        cli::run(command, input).await
+        cli::run(self.command(&with_deadline(arguments))?, input).await
     }
 
     /// Runs `schedcli` against one node.
@@ -411,7 +412,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::cli`].
     pub async fn cli_at(&self, index: usize, arguments: &[&str]) -> Result<CliOutput> {
-        cli::run(self.command_at(index, arguments)?, None).await
+        cli::run(self.command_at(index, &with_deadline(arguments))?, None).await
     }
 
     /// Like [`Cluster::cli_ok`], against one node.
@@ -422,13 +423,23 @@ impl Cluster {
         self.cli_at(index, arguments).await?.expect_success()
     }
 
-    /// Returns a command of `schedcli` against one node without starting it, for tests that watch it run.
+    /// Returns a command of `schedcli` against all nodes without starting it. It has the default deadline, as a user's command does.
     ///
     /// # Errors
     /// The binary is missing.
-    pub fn command_at(&self, index: usize, arguments: &[&str]) -> Result<Command> {
+    pub fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = cli::command(arguments)?;
         self.keys.set_credentials(&mut command);
+        command.env("SCHED_ENDPOINT", self.endpoints().join(","));
+        Ok(command)
+    }
+
+    /// Like [`Cluster::command`], against one node.
+    ///
+    /// # Errors
+    /// As [`Cluster::command`].
+    pub fn command_at(&self, index: usize, arguments: &[&str]) -> Result<Command> {
+        let mut command = self.command(arguments)?;
         command.env("SCHED_ENDPOINT", &self.nodes[index].client);
         Ok(command)
     }
@@ -438,7 +449,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::cli`].
     pub async fn cli_as(&self, token: &Token, arguments: &[&str]) -> Result<CliOutput> {
-        let mut command = cli::command(arguments)?;
+        let mut command = cli::command(&with_deadline(arguments))?;
         command.env("SCHED_ENDPOINT", self.endpoints().join(","));
         command.env("SCHED_TOKEN", token.to_text().as_str());
         cli::run(command, None).await
@@ -586,6 +597,12 @@ pub fn loopback_sites(nodes: usize) -> Result<Vec<Site>> {
     let (clients, peers) = ports.split_at(nodes);
     let site = |(client, peer)| Site::new(format!("127.0.0.1:{client}"), format!("127.0.0.1:{peer}"));
     Ok(clients.iter().zip(peers).map(site).collect())
+}
+
+/// Adds [`DEADLINE_FLAG`] to the arguments of `schedcli`, unless they have a deadline.
+fn with_deadline<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
+    let has_deadline = arguments.iter().any(|argument| argument.starts_with("--deadline"));
+    if has_deadline { arguments.to_vec() } else { [&[DEADLINE_FLAG], arguments].concat() }
 }
 
 /// Returns the index of the leader, if a quorum confirms it.

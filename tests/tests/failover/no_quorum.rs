@@ -1,7 +1,7 @@
 //! One node of three is left: it reports the missing quorum quickly, and continues when another node returns.
 
 use anyhow::ensure;
-use sched_tests::cli::UNREACHABLE;
+use sched_tests::cli::{self, UNREACHABLE};
 use sched_tests::{Plan, Recorder, check_delay, eventually, http, scenario, tasks};
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ fn without_quorum_nodes_stay_live_and_calls_fail_promptly() {
         let parts: Vec<&str> = endpoints.iter().map(String::as_str).collect();
         for arguments in [&["enqueue", "--in", "1h", "--sample", "ok"][..], &["list"], &["get", "1"], &["shutdown"]] {
             let start = Instant::now();
-            cluster.cli_fails(arguments, UNREACHABLE, &parts).await?;
+            cli::run(cluster.command(arguments)?, None).await?.expect_failure(UNREACHABLE, &parts)?;
             check_delay(arguments[0], start.elapsed(), ANSWER_LIMIT)?;
         }
 

@@ -140,7 +140,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         let status = cluster.cli_ok(&["status"]).await?;
         ensure!(status.contains("no scheduled task starts"), "{status}");
         // A relative time would be computed from a clock that may be wrong, permanently.
-        let refused = cluster.cli(&["enqueue", "--in", "1s", "--sample", "ok"]).await?;
+        let refused = cluster.cli(&["enqueue", "--deadline=5s", "--in", "1s", "--sample", "ok"]).await?;
         ensure!(refused.code != 0 && refused.stderr.contains("do not confirm the leader's"), "{refused}");
         // A task without a due time needs no clock.
         cluster.run_sample_task().await?;
