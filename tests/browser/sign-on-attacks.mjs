@@ -34,14 +34,18 @@ await test('attacks on sign-on', async open => {
   await allow('realm.roles=ops staff=true --role viewer');
   await allow('email=ann@example.org --role viewer');
 
-  const context = await open({ ignoreHTTPSErrors: true });
-  const page = await context.newPage();
-  /** Signs on, and returns the problem, or the page that follows. */
+  /**
+   * Signs on in a new browser, and returns the problem, or the page that follows. A page of an earlier attempt would notice the loss of its
+   * cookie, and go to the login form in the middle of this one.
+   */
   async function attempt(given, path = 'mock') {
     fault = given;
-    await context.clearCookies();
+    const context = await open({ ignoreHTTPSErrors: true });
+    const page = await context.newPage();
     await page.goto(`https://${nodes[0]}/sign-on/${path}`);
-    return page.url().includes('/sign-on/') ? page.textContent('#problem') : page.url();
+    const result = page.url().includes('/sign-on/') ? await page.textContent('#problem') : page.url();
+    await context.close();
+    return result;
   }
 
   let stolen;
