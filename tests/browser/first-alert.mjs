@@ -1,7 +1,7 @@
 // A new user has only a browser: from sign-on to a failure in a real receiver, and on to the recovery.
 import { spawn } from 'node:child_process';
 import { signOn, startProvider } from './provider.mjs';
-import { accessible, ask, assert, cli, press, test, until } from './support.mjs';
+import { accessible, ask, assert, cli, navigate, press, submit, test, until } from './support.mjs';
 
 const receiver = `127.0.0.1:${await ask('port')}`;
 const ntfy = spawn(`${process.env.TEST_TOOLS}/../bin/ntfy`, ['serve', '--listen-http', receiver, '--visitor-request-limit-exempt-hosts', '127.0.0.1'], { stdio: 'ignore' });
@@ -19,20 +19,19 @@ await test('first alert', async open => {
   const fill = async texts => {
     for (const [label, text] of Object.entries(texts)) await field(label).fill(text);
   };
-  const follow = name => Promise.all([page.waitForEvent('load'), page.getByRole('link', { name }).first().click()]);
-  const send = button => Promise.all([page.waitForEvent('load'), press(page, button)]);
+  const follow = name => navigate(page, () => page.getByRole('link', { name }).first().click());
   const shows = text => page.getByText(text).filter({ visible: true }).first().waitFor();
   const run = async (values, result) => {
     await press(page, 'Run now');
     await fill(values);
-    await send('Run');
+    await submit(page, 'Run');
     await page.locator('.output', { hasText: result }).waitFor();
   };
   const edit = async Command => {
     await follow('nightly-export');
     await follow(/^Edit/);
     await fill({ Command });
-    await send('Save');
+    await submit(page, 'Save');
   };
   await signOn(page, 'ann');
 
@@ -41,10 +40,10 @@ await test('first alert', async open => {
     assert.equal(await page.locator('#channel-ops').count(), 0);
     await fill({ Name: 'ops', Address: `http://${receiver}/${path}` });
     await field('Format').selectOption('ntfy');
-    await send('Save channel');
+    await submit(page, 'Save channel');
     await shows(answer);
   }
-  await send('Send a test');
+  await submit(page, 'Send a test');
   await shows('ops has accepted');
   assert.match((await message(0)).message, /is testing this channel/);
   await accessible(page);
@@ -56,7 +55,7 @@ await test('first alert', async open => {
   // A zone in which the night does not come during the test.
   await fill({ 'Time zone': new Date().getUTCHours() === 2 ? 'Asia/Tokyo' : 'UTC' });
   await field('Channel').selectOption('ops');
-  await send('Create');
+  await submit(page, 'Create');
   await run({}, 'exported eu');
 
   // It fails twice, which is one problem.

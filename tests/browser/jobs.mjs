@@ -1,6 +1,6 @@
 // A deployment makes calls fail with two errors, while more keep coming. The operator repairs this in the dashboard alone.
 // If SCREENSHOTS names a folder, pictures of the pages are saved there.
-import { accessible, assert, json, nodes, press, test, ui, until } from './support.mjs';
+import { accessible, assert, json, navigate, nodes, press, test, ui, until } from './support.mjs';
 
 const TIMEOUT = 'TimeoutError in charge (shop.py:42)';
 const BAD_CARD = 'KeyError in <lambda> (shop.py:7)';
@@ -61,7 +61,7 @@ await test('jobs', async open => {
   const page = await (await open({ bypassCSP: true })).newPage();
   await page.goto(await ui());
   const go = path => page.goto(new URL(`/ui/${path}`, page.url()).href);
-  const follow = locator => Promise.all([page.waitForEvent('load'), locator.click()]);
+  const follow = locator => navigate(page, () => locator.click());
   const see = text => page.getByText(text).first().waitFor();
   const row = (section, hasText) => page.locator(`${section} tbody tr`, { hasText });
   const check = async name => {

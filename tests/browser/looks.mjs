@@ -1,5 +1,5 @@
 // Each state has its own look, lists are sorted, and axe-core finds nothing on any page: in light and dark, on a desk and on a phone.
-import { accessible, assert, cli, enqueue, json, nodes, pages, press, test, ui, until } from './support.mjs';
+import { accessible, assert, cli, enqueue, json, navigate, nodes, pages, press, test, ui, until } from './support.mjs';
 
 await test('looks', async open => {
   const ids = {};
@@ -23,7 +23,7 @@ await test('looks', async open => {
   await page.goto(`${base}/ui/tasks`);
   const order = ['failing', 'waiting', 'running', 'paused', 'ok'];
   for (const direction of ['ascending', 'descending']) {
-    await Promise.all([page.waitForEvent('load'), page.click('th >> text=State')]);
+    await navigate(page, () => page.click('th >> text=State'));
     assert.equal(await page.textContent(`th[aria-sort=${direction}]`), 'State');
     assert.deepEqual(await names(), order);
     assert.deepEqual(await page.locator('tbody .state').allTextContents(), order.map(name => name.toUpperCase()));

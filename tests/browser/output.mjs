@@ -1,6 +1,6 @@
 // Two megabytes of output, without a script: the end comes first, lines have their numbers and times, and a search leads to its line.
 import { readFileSync } from 'node:fs';
-import { assert, cli, enqueue, press, test, ui, until } from './support.mjs';
+import { assert, cli, enqueue, navigate, submit, test, ui, until } from './support.mjs';
 
 const LINES = 200_000;
 
@@ -9,7 +9,7 @@ await test('output', async open => {
   await cli('run', 'talks', '--wait');
   const page = await (await open({ javaScriptEnabled: false, viewport: { width: 1280, height: 800 } })).newPage();
   await page.goto(await ui());
-  const follow = click => Promise.all([page.waitForEvent('load'), click]);
+  const follow = link => navigate(page, () => page.click(link));
   // Each line says which one it is.
   const numbers = async () => {
     const lines = (await page.textContent('pre.output')).trimEnd().split('\n');
@@ -22,17 +22,17 @@ await test('output', async open => {
   assert.equal(end.at(-1), LINES);
   assert((await page.locator('pre.output a').last().boundingBox()).y < 800, 'the last line is in sight');
   assert.match(await page.locator('pre.output a').first().getAttribute('data-at'), /^\d\d:\d\d:\d\d$/);
-  await follow(page.click('text=Earlier'));
+  await follow('text=Earlier');
   assert.equal((await numbers()).at(-1), end[0] - 1);
 
   await page.getByLabel('Search the output').fill('row 123456.');
-  await follow(press(page, 'Search'));
+  await submit(page, 'Search');
   await until('the search has found the line', async () => {
     if (await page.locator('mark').count()) return true;
-    await follow(page.click('text=Continue the search'));
+    await follow('text=Continue the search');
   });
   assert.deepEqual(await numbers(), [123_456]);
-  await follow(page.click('pre.output a'));
+  await follow('pre.output a');
   assert.equal(await page.textContent('pre.output :target'), '123456');
   assert((await numbers()).includes(123_450), 'the lines before it');
 

@@ -1,5 +1,5 @@
 // Each page says what is wrong, with and without a script; its numbers are those of the rows behind them.
-import { assert, cli, enqueue, json, pages, press, test, ui, until } from './support.mjs';
+import { assert, cli, enqueue, json, navigate, pages, press, submit, test, ui, until } from './support.mjs';
 
 // Markup and terminal colours, as programs write them.
 const FAILS = 'printf "<script>document.title=1</script> \\033[31mred\\033[0m could not connect to db-3\\n"; exit 3';
@@ -19,9 +19,9 @@ await test('pages', async open => {
   const base = page.url().split('/ui/')[0];
 
   // The cause is one click away from the first page, and visible without scrolling.
-  await page.click('#failing tbody .name a');
+  await navigate(page, () => page.click('#failing tbody .name a'));
   await page.goBack();
-  await page.click('#failing >> text=Output');
+  await navigate(page, () => page.click('#failing >> text=Output'));
   assert.match(page.url(), new RegExp(`/ui/runs/${failing}:1`));
   assert.equal(await page.title(), `${failing}:1 · sched`, 'no script of the output runs');
   const cause = page.locator('pre.output >> text=could not connect to db-3');
@@ -33,7 +33,7 @@ await test('pages', async open => {
   // Numbers equal the rows behind their links.
   await page.goto(`${base}/ui/now`);
   const [, count] = (await page.textContent('.summary')).match(/(\d+) open problem/);
-  await page.click('#failing h2 >> text=details');
+  await navigate(page, () => page.click('#failing h2 >> text=details'));
   assert.equal(await page.locator('main tbody tr').count(), Number(count));
   await page.goto(`${base}/ui/runs?state=failed`);
   assert.match(await page.textContent('main'), /1 failed run of 1 task, 1 reason/);
@@ -52,14 +52,14 @@ await test('pages', async open => {
   }
   await form.goto(`${base}/ui/tasks?q=backup`);
   await form.check('input[name=item]');
-  await press(form, 'Pause');
+  await submit(form, 'Pause');
   assert.match(form.url(), /tasks\?q=backup/, 'back to the same page');
   assert.match(await form.textContent('.note'), /backup-db: paused/);
   assert.equal((await json('get', 'backup-db')).pause !== null, true);
   await form.check('input[name=item]');
-  await press(form, 'Resume');
+  await submit(form, 'Resume');
   await form.goto(`${base}/ui/runs/${failing}:1`);
-  await press(form, 'Retry');
+  await submit(form, 'Retry');
   await until('the retried run', async () => (await json('get', `${failing}:1`)).attempts > 1);
 
   // Rare actions are in dialogs.
@@ -68,14 +68,14 @@ await test('pages', async open => {
   await press(form, 'More');
   await press(form, 'Pause for a while…');
   await form.getByLabel('Note for your colleagues').fill('disk swap');
-  await press(form, 'Pause it');
+  await submit(form, 'Pause it');
   assert.match(await form.textContent('#overview'), /PAUSED/);
   assert.equal((await json('get', 'backup-db')).pause.note, 'disk swap');
 
   // What cannot be taken back is asked for first.
   await form.goto(`${base}/ui/tasks/${fine}`);
   await press(form, 'More');
-  await press(form, 'Dequeue…');
+  await submit(form, 'Dequeue…');
   assert.match(await form.textContent('h1'), /Dequeue/);
   assert.equal((await json('get', String(fine))).state, 'QUEUED');
   await form.click('button.danger');

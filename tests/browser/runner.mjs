@@ -1,7 +1,5 @@
 // An engineer declares parameters in the task form. Support staff start that task from a form, and see nothing else.
-import { assert, cli, enqueue, json, nodes, pages, press, test, ui, until } from './support.mjs';
-
-const send = (page, button) => Promise.all([page.waitForEvent('load'), press(page, button)]);
+import { assert, cli, enqueue, json, navigate, nodes, pages, press, submit, test, ui, until } from './support.mjs';
 
 await test('runner', async open => {
   await enqueue('--name', 'payroll', '--sample', 'fail');
@@ -12,12 +10,12 @@ await test('runner', async open => {
     for (const [label, text] of Object.entries(texts)) await editor.getByLabel(label, { exact: true }).fill(text);
   };
   await fill({ Name: 'reindex', Command: 'echo "$SCHED_PARAM_SHOP/$SCHED_PARAM_LIMIT"', 'Parameter 1': 'SHOP', 'Choices 1': 'eu, us' });
-  await send(editor, 'Add another');
+  await submit(editor, 'Add another');
   await fill({ 'Parameter 2': 'LIMIT', 'Default 2': '1000' });
-  await send(editor, 'Create');
+  await submit(editor, 'Create');
   assert.match(await editor.textContent('#problem'), /^Parameter 1 needs a default/);
   await fill({ Schedule: 'on request' });
-  await send(editor, 'Create');
+  await submit(editor, 'Create');
   const { id, document } = await json('get', 'reindex');
   assert.deepEqual(document.params, { SHOP: { choices: ['eu', 'us'] }, LIMIT: { default: '1000' } });
 
@@ -30,20 +28,20 @@ await test('runner', async open => {
     await page.goto(`${base}/tasks/reindex`);
     await press(page, 'Run now');
     assert.equal(await limit.inputValue(), '1000');
-    await send(page, 'Run');
+    await submit(page, 'Run');
     assert.equal(await shop.getAttribute('aria-invalid'), 'true');
     await shop.selectOption('us');
     await limit.fill('--all');
-    await send(page, 'Run');
+    await submit(page, 'Run');
     assert.equal(await limit.getAttribute('aria-invalid'), 'true');
     assert.equal((await json('runs', 'reindex')).length, earlier);
 
     await limit.fill('5 "a" <b>');
-    await send(page, 'Run');
+    await submit(page, 'Run');
     const run = `${id}:${earlier + 1}`;
     await until('the run', async () => (await json('get', run)).state === 'FINISHED');
     assert.equal(await cli('logs', run), 'us/5 "a" <b>\n');
-    await page.click('text=Run again');
+    await navigate(page, () => page.click('text=Run again'));
     assert.deepEqual([await shop.inputValue(), await limit.inputValue()], ['us', '5 "a" <b>']);
   }
 

@@ -1,6 +1,6 @@
 // Attack 22: a token used twice, a stolen cookie after its token was revoked, a form from another site.
 import { createServer } from 'node:http';
-import { assert, cli, enqueue, json, newTab, nodes, test, ui } from './support.mjs';
+import { assert, cli, enqueue, json, navigate, newTab, nodes, test, ui } from './support.mjs';
 
 const login = async role => json('token', 'create', 'ann', '--role', role);
 
@@ -8,7 +8,7 @@ async function logIn(page, token) {
   await page.goto(`https://${nodes[0]}/ui/tasks?q=x`);
   assert.match(page.url(), /\/login\?to=/);
   await page.fill('#token', token);
-  await page.click('button');
+  await navigate(page, () => page.click('button'));
 }
 
 await test('sessions', async open => {

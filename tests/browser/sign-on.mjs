@@ -3,7 +3,7 @@ import { execFile } from 'node:child_process';
 import { dirname } from 'node:path';
 import { promisify } from 'node:util';
 import { identify, signOn, startProvider } from './provider.mjs';
-import { accessible, ask, assert, cli, enqueue, json, newTab, nodes, test, until } from './support.mjs';
+import { accessible, ask, assert, cli, enqueue, json, navigate, newTab, nodes, test, until } from './support.mjs';
 
 const run = line => cli(...line.split(' '));
 
@@ -67,7 +67,7 @@ await test('sign-on', async open => {
 
   // On the command line, each of her roles holds in its own place.
   await ann.goto(`https://${nodes[0]}/login`);
-  await ann.getByRole('link', { name: 'for the command line' }).click();
+  await navigate(ann, () => ann.getByRole('link', { name: 'for the command line' }).click());
   const command = await ann.textContent('#command');
   await accessible(ann);
   await shell(command);

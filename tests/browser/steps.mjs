@@ -1,5 +1,5 @@
 // A run's steps appear while it runs. People answer its waits and repeat a step, also without a script. The test plays the worker.
-import { accessible, assert, json, nodes, press, test, until } from './support.mjs';
+import { accessible, assert, json, navigate, nodes, press, test, until } from './support.mjs';
 
 // This name must survive HTML, a form, and the splitting of a button's value into words.
 const ODD_NAME = 'ship <b>"a=b" & c+d';
@@ -48,7 +48,7 @@ await test('steps', async open => {
   const runner = await (await as('runner', { javaScriptEnabled: false })).newPage();
   const go = (page, path) => page.goto(`https://${nodes[0]}/ui/${path}`);
   const row = (page, hasText) => page.locator('#steps tbody tr, #approval tbody tr').filter({ hasText });
-  const send = action => Promise.all([runner.waitForEvent('load'), action()]);
+  const send = action => navigate(runner, action);
 
   await go(viewer, `runs/${run}`);
   assert.equal(await viewer.locator('#steps').count(), 0);

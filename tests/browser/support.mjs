@@ -118,4 +118,10 @@ export const newTab = page => page.context().newPage();
 /** Presses a button, or opens a part of the page, by its whole name. */
 export const press = (page, name) => page.locator('button, summary').filter({ hasText: new RegExp(`^\\s*${name}\\s*$`) }).first().click();
 
+/** Runs an action that leads to another page, and waits for the whole page. A click alone returns as soon as the page begins to arrive. */
+export const navigate = (page, action) => Promise.all([page.waitForEvent('load'), action()]);
+
+/** Presses a button that leads to another page, and waits for that page. */
+export const submit = (page, name) => navigate(page, () => press(page, name));
+
 export { assert };
