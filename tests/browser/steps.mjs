@@ -1,5 +1,5 @@
 // A run's steps appear while it runs. People answer its waits and repeat a step, also without a script. The test plays the worker.
-import { accessible, assert, json, navigate, nodes, press, test, until } from './support.mjs';
+import { accessible, assert, json, measured, navigate, nodes, press, test, until } from './support.mjs';
 
 // This name must survive HTML, a form, and the splitting of a button's value into words.
 const ODD_NAME = 'ship <b>"a=b" & c+d';
@@ -64,7 +64,8 @@ await test('steps', async open => {
   assert.equal(await runner.locator('.summary.bad').count(), 0);
   await send(() => press(row(runner, 'Ship it?'), 'Approve'));
   assert.equal(await row(runner, 'Ship it?').count(), 0);
-  await row(viewer, /the-runner.* answered/).waitFor();
+  // This worker sends no output, so each page of the run waits for it. That wait must not hold back the live updates.
+  await measured('the answer is visible', 10_000, () => row(viewer, /the-runner.* answered/).waitFor());
 
   await write('labels', { calls: [1, 2].map(parcel => ({ job: 'shop.label', args: { parcel } })) });
   await row(viewer, '2 of 2 ended, 1 failed').waitFor();

@@ -24,7 +24,9 @@ const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The pause between notifications is the duration of the last render multiplied by this factor. Slow pages thus reload less often, and
 /// rendering takes at most a tenth of the time.
 const RENDER_TIME_FACTOR: u32 = 10;
-const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// Longest pause between notifications. A page should render in 100 ms. One that takes seconds is waiting for a worker or node that does
+/// not answer, which costs nothing and must not delay the updates of all viewers.
+const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(3);
 /// Pages are refreshed this often even without changes, because they show relative times such as "2 min ago".
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which a node checks for a quorum while nothing changes. An isolated follower stays a follower, so it would not otherwise
