@@ -19,7 +19,7 @@ mod queue;
 use crate::core::RaftGroup;
 use crate::error::ProposeError;
 use crate::role::Role;
-use crate::types::{EncodedCommands, ProposalCallback, TypeConfig};
+use crate::types::{CommittedLeaderId, EncodedCommands, ProposalCallback, TypeConfig};
 pub use fair::{FairQueue, Ticket};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
@@ -214,10 +214,13 @@ async fn wait_refusing_on_leadership_loss<T>(
 async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlightEntry) {
     let core = in_flight.core.clone();
     let ProposalGroup { items, callers, .. } = group;
-    let Ok(leader) = core.raft.as_leader() else {
+    // Go by the role that callers see. `Raft::as_leader` of openraft 0.10.2 reads metrics that can still deny the leadership after the
+    // term's first entry has been applied.
+    if !core.is_leader() {
         return refuse_callers(callers, &core.not_leader_error());
-    };
-    let commands = EncodedCommands(codec::encode_entry(leader.term(), stamp, &items).into());
+    }
+    let term = core.roles.borrow().term;
+    let commands = EncodedCommands(codec::encode_entry(term, stamp, &items).into());
     drop(items);
     core.board.counters.lock().proposed_entries += 1;
     // If the callback is dropped without being called, the reply channels in `callers` close, and the callers report an unknown outcome.
@@ -229,7 +232,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
         }
     });
     // The entry contains the leader's timestamp and term, so only the leader of that exact term may append it.
-    let write = core.raft.write(commands).with_leader(leader.to_committed_leader_id()).responder(answered);
+    let write = core.raft.write(commands).with_leader(CommittedLeaderId::new(term)).responder(answered);
     if let Err(e) = write.await {
         tracing::debug!(error = %e, "entry not proposed");
     }
