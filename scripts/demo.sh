@@ -109,14 +109,12 @@ show schedcli logs "$run"
 show tail -n 3 "$work/heartbeat.txt"
 
 step "Start a job with steps, which waits for an approval"
-# The user of commands may not be able to enter the clone.
-install "$BIN/schedcli" "$work"
 cat >"$work/order.sh" <<'END'
 set -e
-./schedcli step run charge -- echo charged >>order.txt
-./schedcli step wait approval --timeout 1h --prompt 'Ship it?'
-./schedcli step run pack -- sh -c 'echo packing; until [ -e packed ]; do sleep 0.1; done' >>order.txt
-./schedcli step run ship -- echo shipped >>order.txt
+schedcli step run charge -- echo charged >>order.txt
+schedcli step wait approval --timeout 1h --prompt 'Ship it?'
+schedcli step run pack -- sh -c 'echo packing; until [ -e packed ]; do sleep 0.1; done' >>order.txt
+schedcli step run ship -- echo shipped >>order.txt
 END
 cat "$work/order.sh"
 order=$(enqueue --name order --delivery at-least-once --lease 10s -- /bin/sh -c "cd $work; $(<"$work/order.sh")")

@@ -513,12 +513,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::enqueue`].
     pub async fn enqueue_script(&self, flags: &[&str], script: &str) -> Result<String> {
-        // The worker's `PATH` leads to `schedcli`, unless the build is in a folder that the users of commands cannot enter.
-        let (program, copy) = (binaries::path("schedcli")?, self.file("schedcli"));
-        if !copy.starts_with(binaries::folder()?) && !copy.exists() {
-            std::fs::copy(program, copy)?;
-        }
-        let script = format!("cd {:?}; PATH=$PWD:$PATH\n{script}", self.folder());
+        let script = format!("cd {:?}\n{script}", self.folder());
         let tries: &[&str] = if flags.contains(&"--tries") { &[] } else { &["--tries", "1"] };
         let task = self.enqueue(&[flags, tries, &["--", "/bin/sh", "-c", &script]].concat()).await?;
         Ok(format!("{task}:1"))

@@ -92,16 +92,16 @@ pub(crate) struct DetachedAttempts {
 
 impl DetachedAttempts {
     /// Opens a worker's folder of attempt files. Deletes any file that has no valid record. A supervisor that still uses such a file ends
-    /// its attempt when the file is deleted.
+    /// its attempt when the file is deleted. The folders with results and inputs are in `commands_dir`.
     ///
     /// # Errors
     /// Fails if the folder cannot be created or read.
-    pub(crate) fn open(worker_dir: &Path) -> io::Result<Self> {
+    pub(crate) fn open(worker_dir: &Path, commands_dir: &Path) -> io::Result<Self> {
         let boot = fs::read_to_string(BOOT_ID).unwrap_or_default();
-        Self::open_in_boot(worker_dir, boot.trim())
+        Self::open_in_boot(worker_dir, commands_dir, boot.trim())
     }
 
-    fn open_in_boot(worker_dir: &Path, boot: &str) -> io::Result<Self> {
+    fn open_in_boot(worker_dir: &Path, commands_dir: &Path, boot: &str) -> io::Result<Self> {
         let dir = worker_dir.join(FOLDER);
         fs::create_dir_all(&dir)?;
         let mut used = BTreeMap::new();
@@ -118,7 +118,7 @@ impl DetachedAttempts {
         Ok(Self {
             dir,
             boot: boot.to_owned(),
-            results: ResultFolders::open(worker_dir, used.keys().copied().collect())?,
+            results: ResultFolders::open(commands_dir, used.keys().copied().collect())?,
             files: Mutex::new(Files { used, spare: Vec::new() }),
         })
     }
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn records_survive_a_restart_of_the_worker_without_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = DetachedAttempts::open(dir.path()).unwrap();
+        let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
         let job =
             Job { secrets: [("db".to_owned(), "canary".into())].into_iter().collect(), ..job(3, command(&["true"])) };
         let started = StartTime::now(&clock());
@@ -286,7 +286,7 @@ mod tests {
         let file = fs::read(&paths(&outside)[0]).unwrap();
         assert!(!file.windows(6).any(|part| part == b"canary"));
 
-        let again = DetachedAttempts::open(dir.path()).unwrap();
+        let again = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
         assert_eq!(again.attempt_tokens(), [token(3)]);
         let record = again.adoptable_record(token(3)).unwrap();
         let without = Job { secrets: Secrets::default(), ..job };
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn after_reboot_only_commands_are_adopted_and_damaged_files_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = DetachedAttempts::open(dir.path()).unwrap();
+        let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
         for job in [job(3, command(&["true"])), sample(4, Duration::ZERO)] {
             outside.write_record(&job, "c1", StartTime::now(&clock())).unwrap();
         }
@@ -311,7 +311,7 @@ mod tests {
             let file = File::create_new(outside.dir.join(number.to_string())).unwrap();
             AttemptFile::from(file).initialize_with_record(damaged.as_bytes()).unwrap();
         }
-        let again = DetachedAttempts::open_in_boot(dir.path(), "another").unwrap();
+        let again = DetachedAttempts::open_in_boot(dir.path(), dir.path(), "another").unwrap();
         assert_eq!((again.attempt_tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
         assert!(again.adoptable_record(token(3)).is_some() && again.adoptable_record(token(4)).is_none());
     }
@@ -319,7 +319,7 @@ mod tests {
     #[tokio::test]
     async fn attempt_file_is_reused_only_if_marked_reusable() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = DetachedAttempts::open(dir.path()).unwrap();
+        let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
         let first = outside.reserve_command_file(token(1)).await.unwrap();
         outside.allow_reuse(token(1));
         let second = outside.reserve_command_file(token(2)).await.unwrap();

@@ -38,7 +38,7 @@ pub mod umask;
 mod users;
 
 use crate::config::OwnerRules;
-use crate::users::{CommandUsers, WorkFolders};
+use crate::users::{CommandPaths, CommandUsers, WorkFolders};
 use sched_client::worker::stop;
 pub use sched_client::worker::{WorkerClock, WorkerCredentials};
 use sched_core::workers::session::ANY_QUEUE;
@@ -63,8 +63,10 @@ use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, NodeId};
 use sched_engine::{Engine, Identity, Record, RecoveredState, Status};
 use std::collections::BTreeMap;
+use std::fs::DirBuilder;
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use supervisor_client::{ProcessContainment, SupervisorManager};
@@ -180,33 +182,38 @@ fn start(
     // Make the path absolute, because supervisors run in a different working directory.
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
     let dir_error = |source| WorkerError::Dir { dir: dir.clone(), source };
-    let folders = WorkFolders::create(&dir).map_err(dir_error)?;
+    let is_root = rustix::process::geteuid().is_root();
+    let rules = options.tasks.rules.with_cluster_defaults(options.tasks.is_local && !is_root);
+    let switches_users = is_root && rules.allow_actions.allows("command");
+
     // Open the journal before the other files, because its lock detects another process in this folder.
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(dir_error)?;
     let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall_clock_time())?;
-    let outside = Arc::new(DetachedAttempts::open(&dir).map_err(dir_error)?);
+
+    let mut paths = CommandPaths::for_own_user(&dir);
+    if switches_users {
+        paths = bring_within_reach(paths, &options.tasks.data_dir);
+    }
+    let folders = WorkFolders::create(&paths.files).map_err(dir_error)?;
+    if switches_users {
+        folders.allow_passage().map_err(dir_error)?;
+    }
+
+    let outside = Arc::new(DetachedAttempts::open(&dir, &paths.files).map_err(dir_error)?);
     let (adopted, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
     let output = OutputStore::open(output_dir.clone(), OutputLimits::default(), options.clock.clone());
     let output = output.map_err(|source| WorkerError::Dir { dir: output_dir, source })?;
-    let is_root = rustix::process::geteuid().is_root();
-    let rules = options.tasks.rules.with_cluster_defaults(options.tasks.is_local && !is_root);
     let mut queues = rules.queues();
     if options.node_tasks.is_some() {
         queues.insert(NODE_QUEUE.to_owned());
     } else if queues.iter().eq([ANY_QUEUE]) {
         queues.clear();
     }
-    if rules.allow_actions.allows("command") {
-        if is_root {
-            let top = std::path::absolute(&options.tasks.data_dir).unwrap_or_else(|_| dir.clone());
-            if let Some(closed) = folders.open_path(&top).map_err(dir_error)? {
-                tracing::warn!(closed = %closed.display(), "commands cannot use $HOME, $SCHED_RESULT or $SCHED_INPUTS; move the data folder out of the closed one");
-            }
-        } else if !options.tasks.is_local {
-            tracing::warn!(
-                "commands run as the worker's user, and can read its token; a worker that runs as root separates them"
-            );
-        }
+    if rules.allow_actions.allows("command") && !is_root && !options.tasks.is_local {
+        tracing::warn!(
+            "commands run as the worker's user, and can read its token; a worker that runs as root separates them"
+        );
     }
     let users = CommandUsers::new(folders, rules.allow_users.clone(), is_root);
     let supervision = SupervisorManager::new(options.supervisor, &dir, GRACE_DEFAULT, options.containment)
@@ -217,7 +224,7 @@ fn start(
     let mut runner = AttemptRunner {
         executors: Executors {
             command: CommandExecutor::new(
-                BaseEnvironment::from_environment(),
+                BaseEnvironment::from_environment(paths.programs.as_deref()),
                 users,
                 supervision.clone(),
                 outside.clone(),
@@ -245,7 +252,7 @@ fn start(
     let mut background = orphans::start_reaper();
     if let Some(dialer) = step_dialer.filter(|_| runner.rules.allow_actions.allows("command")) {
         // Start even without steps, because another command may be the one that frees a full disk.
-        let server = StepServer::start(&dir, dialer, runner.outside.clone(), &mut background);
+        let server = StepServer::start(&dir, &paths.files, dialer, runner.outside.clone(), &mut background);
         runner.executors.command.steps =
             server.inspect_err(|error| tracing::warn!(%error, "commands cannot use steps")).ok();
     }
@@ -286,6 +293,28 @@ fn start(
         machine.shut_down().await;
     });
     Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _background: background })
+}
+
+/// Returns paths that commands of all users can reach, or the given paths if there are none. The
+/// worker starts all the same, because many commands need none of these paths.
+fn bring_within_reach(own_paths: CommandPaths, data_dir: &Path) -> CommandPaths {
+    let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| own_paths.files.clone());
+    match own_paths.for_all_users(&data_dir) {
+        Ok(paths) => {
+            if paths.files != own_paths.files {
+                tracing::info!(folder = %paths.files.display(), "commands keep their files outside the data folder");
+            }
+            paths
+        }
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "commands may lack $HOME, $SCHED_RESULT, $SCHED_INPUTS and steps; \
+                 put the programs and the data folder where all users can reach them"
+            );
+            own_paths
+        }
+    }
 }
 
 /// Returns the attempts to adopt after a restart, and adds them to `recovered`. Also returns the tokens of finished attempts whose files

@@ -19,7 +19,7 @@ use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
 
-/// Name of the folder that holds the results of all attempts. It is a subfolder of the worker's folder.
+/// Name of the folder that holds the results of all attempts. It is a subfolder of the folder for the files of commands.
 const FOLDER: &str = "results";
 /// Name of the result file in an attempt's folder.
 pub(crate) const RESULT_FILE: &str = "result";
@@ -53,8 +53,8 @@ pub(crate) struct ResultFolders {
 
 impl ResultFolders {
     /// Opens a worker's `results` folder. In the background, deletes each subfolder that does not belong to an attempt in `used`.
-    pub(crate) fn open(worker_dir: &Path, used: BTreeSet<AttemptToken>) -> io::Result<Self> {
-        let dir = worker_dir.join(FOLDER);
+    pub(crate) fn open(commands_dir: &Path, used: BTreeSet<AttemptToken>) -> io::Result<Self> {
+        let dir = commands_dir.join(FOLDER);
         let is_root = rustix::process::geteuid().is_root();
         create_folder(&dir, if is_root { 0o711 } else { 0o700 })?;
         let kept: BTreeSet<PathBuf> = used.iter().map(|token| dir.join(format_token(*token))).collect();

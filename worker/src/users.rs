@@ -11,8 +11,10 @@
 
 mod accounts;
 mod folders;
+mod reach;
 
 pub(crate) use folders::WorkFolders;
+pub(crate) use reach::CommandPaths;
 
 use crate::umask;
 use accounts::{User, UserCache};

@@ -4,8 +4,9 @@ use crate::lifecycle::start_worker;
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
 use sched_tests::load::hostile::token;
-use sched_tests::{Cluster, Plan, Worker, cli, eventually, procfs, scenario};
+use sched_tests::{Cluster, Plan, Site, Worker, binaries, cli, eventually, ports, procfs, scenario};
 use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::time::Duration;
 
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(180);
@@ -220,5 +221,32 @@ fn failed_steps_have_exit_codes_and_messages() {
             ensure!(shown["exit_code"] == code && output.contains(message), "{message}: {shown} {output}");
         }
         Ok(())
+    });
+}
+
+#[test]
+fn script_has_its_files_and_steps_although_programs_and_data_are_in_a_closed_folder() {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
+        // A clone in the home folder of root. Only a node that runs as root starts commands as others.
+        let closed = cluster.file("closed");
+        fs::DirBuilder::new().mode(0o700).create(&closed)?;
+        for program in ["schednode", "sched-supervise-8", "schedcli"] {
+            fs::copy(binaries::path(program)?, closed.join(program))?;
+        }
+
+        let ports = ports::free(2)?;
+        let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+        site.data = Some(closed.join("data"));
+        let start_the_copy = format!("shift; exec {:?} \"$@\"", closed.join("schednode"));
+        site.prefix = ["/bin/sh", "-c", &start_the_copy, "sh"].map(str::to_owned).to_vec();
+        cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]).not_started())?;
+        cluster.start_and_wait(0).await?;
+
+        let giver = r#"set -e; cd "$HOME"; schedcli step run give --keep-result -- printf 42 >"$SCHED_RESULT""#;
+        let taker = r#"cat "$SCHED_INPUTS/giver" >effects"#;
+        cluster.enqueue_script(&["--name", "giver", "--manual"], giver).await?;
+        let taken = cluster.enqueue_script(&["--after", "giver"], taker).await?;
+        cluster.cli_ok(&["run", "giver", "--wait"]).await?;
+        expect_effects(cluster, &taken, "FINISHED", "42").await
     });
 }

@@ -30,6 +30,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::pin::pin;
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -73,14 +74,14 @@ pub struct BaseEnvironment {
 }
 
 impl BaseEnvironment {
-    /// Reads `PATH` and `LANG` from the daemon's environment, with a default for each. If `schedcli` is in the daemon's folder, `PATH`
-    /// gets that folder too, so that scripts with steps work without an installation.
-    pub fn from_environment() -> Self {
+    /// Reads `PATH` and `LANG` from the daemon's environment, with a default for each. `programs` is
+    /// the folder of `schedcli`. `PATH` gets it too, so that scripts with steps work without an
+    /// installation.
+    pub fn from_environment(programs: Option<&Path>) -> Self {
         let get = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let mut path =
             get("PATH").unwrap_or_else(|| "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into());
-        if let Some(dir) = std::env::current_exe().unwrap_or_default().parent()
-            && dir.join("schedcli").exists()
+        if let Some(dir) = programs
             && !std::env::split_paths(&path).any(|known| known == dir)
         {
             path.push(":");

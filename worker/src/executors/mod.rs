@@ -24,7 +24,7 @@ pub(crate) use kubernetes::PodWaitReasons;
 pub use kubernetes::api::{Api as KubernetesApi, ApiError as KubernetesError};
 pub(crate) use mail::read_certificates;
 pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id};
-pub(crate) use steps::StepServer;
+pub(crate) use steps::{STEPS_SOCKET, StepServer};
 
 use super::output::OutputWriter;
 use super::stop::{StopCause, StopSignal};

@@ -31,6 +31,8 @@ use tokio::time::{sleep, timeout};
 
 /// A file in an attempt's folder. It exists once the attempt has been told to suspend.
 pub(super) const SUSPENDED_FILE: &str = "suspended";
+/// Name of the socket, in the folder for the files of commands.
+pub(crate) const STEPS_SOCKET: &str = "steps.sock";
 const CONNECTIONS_MAX: usize = 128;
 /// Every user of the machine can connect, so one user must not get all connections.
 const USER_CONNECTIONS_MAX: usize = 8;
@@ -45,21 +47,23 @@ pub(crate) struct StepServer {
 }
 
 impl StepServer {
-    /// Listens in the worker's folder until `tasks` is dropped.
+    /// Listens in `commands_dir` until `tasks` is dropped.
     pub(crate) fn start(
-        dir: &Path,
+        worker_dir: &Path,
+        commands_dir: &Path,
         dialer: GrpcDialer,
         attempts: Arc<DetachedAttempts>,
         tasks: &mut JoinSet<()>,
     ) -> io::Result<Arc<Self>> {
-        let key_path = dir.join("steps.key");
+        let key_path = worker_dir.join("steps.key");
         let mut key = fs::read_to_string(&key_path).unwrap_or_default();
         if key.len() != 64 {
             key = HEXLOWER.encode(&rand::random::<[u8; 32]>());
             sched_trust::replace_private_file(&key_path, &key, None).map_err(io::Error::other)?;
         }
         // The path through `/proc` fits into the 108 bytes of an address. The rename ensures that adopted commands always find a socket.
-        let (folder, socket) = (File::open(dir)?, dir.join("steps.sock"));
+        let folder = File::open(commands_dir)?;
+        let socket = commands_dir.join(STEPS_SOCKET);
         let draft = format!("/proc/self/fd/{}/steps.new", folder.as_raw_fd());
         let _ = fs::remove_file(&draft);
         let listener = UnixListener::bind(&draft)?;

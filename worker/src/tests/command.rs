@@ -139,7 +139,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         let supervision = SupervisorManager::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper).unwrap();
         let users = CommandUsers::in_folder(dir, "/nowhere/x", "me");
         let executor = CommandExecutor::new(
-            BaseEnvironment::from_environment(),
+            BaseEnvironment::from_environment(None),
             users,
             supervision,
             bench.runner.outside.clone(),

@@ -198,7 +198,7 @@ impl RunnerHarness {
         let dir = tempfile::tempdir().unwrap();
         let surroundings = BaseEnvironment { path: "/usr/bin:/bin".into(), lang: "C".into() };
         let users = CommandUsers::in_folder(dir.path(), "/nowhere/x", "me");
-        let outside = Arc::new(DetachedAttempts::open(dir.path()).unwrap());
+        let outside = Arc::new(DetachedAttempts::open(dir.path(), dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
         let supervision = |program: PathBuf| {
             SupervisorManager::new(program, dir.path(), grace, ProcessContainment::default()).unwrap()

@@ -7,10 +7,10 @@ use sched_core::text::hex;
 use sched_supervisor::Credentials;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, Permissions};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 /// User ids for namespaces that have no account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems")
@@ -21,8 +21,6 @@ pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
 pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;
 /// Maximum length of a namespace name that is used directly as a folder name. Longer names are hashed.
 const PLAIN_NAME_BYTES_MAX: usize = 100;
-/// The mode bits that let all users traverse a folder: execute for group and others.
-const PASS_BITS: u32 = 0o011;
 /// Maximum number of stacked mounts to detach from one folder in one call. It equals the default `mount_max` in fuse.conf.
 const STACKED_MOUNTS_MAX: usize = 1000;
 
@@ -54,19 +52,9 @@ impl WorkFolders {
         Ok(Self { default, others, reserving: Mutex::default() })
     }
 
-    /// Lets all users traverse the folders from `top` down to the work folders. Users still cannot list these folders, and the other
-    /// contents stay private. If a folder above `top` still blocks the path, returns that folder.
-    pub(crate) fn open_path(&self, top: &Path) -> io::Result<Option<PathBuf>> {
-        for folder in self.others.ancestors() {
-            let mode = fs::metadata(folder)?.mode();
-            if mode & PASS_BITS == PASS_BITS {
-                continue;
-            } else if !folder.starts_with(top) {
-                return Ok(Some(folder.to_owned()));
-            }
-            fs::set_permissions(folder, Permissions::from_mode(mode | PASS_BITS))?;
-        }
-        Ok(None)
+    /// Lets all users pass through to the work folders of namespaces. Each of these stays private.
+    pub(crate) fn allow_passage(&self) -> io::Result<()> {
+        super::reach::allow_passage(&self.others)
     }
 
     /// Returns the user id that is reserved for a namespace, and reserves an id if necessary. The id is stored as the owner of the
