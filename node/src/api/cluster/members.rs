@@ -17,7 +17,10 @@ use tokio::time::Instant;
 /// How long a new leader may need to hear from every running member. It is twice the longest election timeout, and shorter than the time
 /// that clients wait for a reply.
 const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to check whether all members have replied to a new leader.
+/// How long a change waits for a silent member that it needs, before it is refused. A busy machine
+/// can keep a healthy member from replying for seconds. Shorter than the default deadline of a call.
+const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How often to check whether members have replied.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Steps of a membership change.
@@ -44,7 +47,14 @@ pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     })?;
     let replica = &api.replica;
     wait_for_member_contact(api).await;
-    let members = replica.members();
+    let members = wait_for_needed_members(|| replica.members(), replica.node(), change).await;
+
+    // Only the leader knows which members are reachable, and this node may have lost that role.
+    if !api.is_leading() {
+        let leader = api.remote_leader_address();
+        return Err(status::not_leader(leader.as_deref()).into());
+    }
+
     // Skip the role check during joint consensus. In that phase, a replacement is half done, and both the old and the new node are voters.
     // A repeated call must still be able to complete the replacement.
     if let Change::Replace(nodes) = change
@@ -87,6 +97,26 @@ pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
     while is_new_leader(api) && Instant::now() < until && api.replica.members().iter().any(is_silent) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the leader's view of the members as soon as no silent member stands in the way of
+/// `change`, or after [`SILENT_MEMBER_TIMEOUT`].
+async fn wait_for_needed_members(read_members: impl Fn() -> Vec<Member>, this: NodeId, change: Change) -> Vec<Member> {
+    let deadline = Instant::now() + SILENT_MEMBER_TIMEOUT;
+    loop {
+        let members = read_members();
+        if !needs_silent_member(&members, this, change) || Instant::now() >= deadline {
+            return members;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether `change` is refused now, but would be accepted if all members were reachable.
+fn needs_silent_member(members: &[Member], this: NodeId, change: Change) -> bool {
+    let as_reachable = |member: &Member| Member { reachable: Some(true), ..member.clone() };
+    let all_reachable: Vec<Member> = members.iter().map(as_reachable).collect();
+    plan_change(members, this, change).is_err() && plan_change(&all_reachable, this, change).is_ok()
 }
 
 /// Whether this node became leader so recently that it may not have heard from all running members yet.
@@ -230,6 +260,33 @@ mod tests {
         for (change, voters, leaves, hand_over) in table {
             let expected = MembershipPlan { voters: voters.clone(), leaves: leaves.map(NodeId), hand_over: *hand_over };
             assert_eq!(plan_change(&members(), NodeId(1), *change), Ok(expected), "{change:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_waits_only_for_a_silent_member_that_it_needs() {
+        let soon = Duration::from_secs(2);
+        let never = Duration::MAX;
+
+        // The change, how long node 3 is silent, how long the call waits, and whether it is accepted.
+        for (change, silence, wait, is_accepted) in [
+            (Change::Remove(1), soon, soon, true),
+            (Change::Demote(2), soon, soon, true),
+            (Change::Remove(1), never, SILENT_MEMBER_TIMEOUT, false),
+            (Change::Remove(3), never, Duration::ZERO, true),
+            (Change::Promote(9), never, Duration::ZERO, false),
+        ] {
+            let began = Instant::now();
+            let read_members = || {
+                let mut members = members();
+                members[2].reachable = Some(began.elapsed() >= silence);
+                members
+            };
+
+            let seen = wait_for_needed_members(read_members, NodeId(1), change).await;
+
+            assert_eq!(began.elapsed(), wait, "{change:?}");
+            assert_eq!(plan_change(&seen, NodeId(1), change).is_ok(), is_accepted, "{change:?}");
         }
     }
 
