@@ -10,11 +10,11 @@ use crate::config::Config;
 use crate::counters::Counters;
 use crate::keys::Keys;
 use crate::leader::{self, Leadership};
-use crate::shared::SharedNodeState;
 use crate::shared::connection_pool::Channels;
 use crate::shared::disk::Disk;
 use crate::shared::events::Events;
 use crate::shared::watchers::Watchers;
+use crate::shared::{NodeParts, SharedNodeState};
 use crate::zones::SystemZones;
 use sched_core::LeaderHint;
 use sched_raft::{Channel, Replica};
@@ -47,7 +47,7 @@ impl Services {
         // Subscribe before reading the applied index, so that no log entry is missed between the two steps.
         let changes = replica.subscribe_to_effects();
         let applied = replica.metrics().applied_index;
-        let shared = Arc::new(SharedNodeState {
+        let parts = NodeParts {
             replica,
             clock,
             zones,
@@ -64,7 +64,8 @@ impl Services {
             stateful_set: OnceLock::new(),
             holds: OnceLock::new(),
             config,
-        });
+        };
+        let shared = Arc::new(SharedNodeState::from(parts));
         // This task ends by itself when the replica stops.
         tokio::spawn(publish_effects(changes, shared.watchers.clone(), shared.events.clone()));
         let duties_stop = CancellationToken::new();

@@ -33,6 +33,7 @@ use sched_raft::{BootstrapState, CommandOrigin, ProposeError, Replica, Role};
 use sched_worker::executors::MailOptions;
 use sched_worker::traces::Tracer;
 use std::io::Write;
+use std::ops::Deref;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -43,8 +44,28 @@ use tokio_util::sync::CancellationToken;
 /// 200 ms. This timeout is shorter than the clients' timeout of 1.5 s, so clients receive an explanatory error instead of timing out.
 const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// State shared by the leader's duties and the APIs.
-pub(crate) struct SharedNodeState {
+/// State shared by the leader's duties and the APIs. It dereferences to its [`NodeParts`].
+///
+/// The trait object only hides their types from the compiler. Nearly every future of the node holds
+/// this state, and rustc would prove again for each that all of these types are `Send` and `Sync`.
+pub(crate) struct SharedNodeState(Box<dyn Deref<Target = NodeParts> + Send + Sync>);
+
+impl From<NodeParts> for SharedNodeState {
+    fn from(parts: NodeParts) -> Self {
+        Self(Box::new(Box::new(parts)))
+    }
+}
+
+impl Deref for SharedNodeState {
+    type Target = NodeParts;
+
+    fn deref(&self) -> &NodeParts {
+        &self.0
+    }
+}
+
+/// The fields of [`SharedNodeState`].
+pub(crate) struct NodeParts {
     pub(crate) config: Config,
     pub(crate) replica: Replica,
     pub(crate) clock: Arc<Clock>,
