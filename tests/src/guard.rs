@@ -19,8 +19,8 @@ while read -r op group; do
     esac
 done
 for group in $groups; do kill -KILL -- "-$group"; done
-for process in /proc/[0-9]*; do
-    case $(readlink "$process/cwd") in "$1" | "$1"/*) kill -KILL "${process#/proc/}" ;; esac
+find /proc/[0-9]*/cwd -maxdepth 0 -printf '%h %l/\n' | while read -r process folder; do
+    case $folder in "$1"/*) kill -KILL "${process#/proc/}" ;; esac
 done
 [ -n "$keep" ] || rm -rf -- "$1"
 "#;
