@@ -12,6 +12,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -62,6 +63,17 @@ time_t time(time_t *t) {
     clock_gettime(CLOCK_REALTIME, &now);
     if (t) *t = now.tv_sec;
     return now.tv_sec;
+}
+
+/* The kernel compares a deadline with the true wall clock. Without this correction, a thread whose clock is behind would never sleep.
+ * A monotonic clock counts from the boot, so a deadline after 1990 is one of the wall clock. */
+int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *deadline) {
+    static int (*real)(pthread_cond_t *, pthread_mutex_t *, const struct timespec *);
+    if (!real) real = (int (*)(pthread_cond_t *, pthread_mutex_t *, const struct timespec *))dlsym(RTLD_NEXT, "pthread_cond_timedwait");
+
+    struct timespec true_deadline = *deadline;
+    if (deadline->tv_sec > 631152000) true_deadline.tv_sec -= controls[0] / 1000000000LL;
+    return real(condition, mutex, &true_deadline);
 }
 
 static int failed(void) {
