@@ -1,19 +1,26 @@
 #!/usr/bin/env bash
 # Installs missing tools and libraries. Safe to run again: a second run changes nothing.
 #
-#   scripts/setup.sh build   C++ compilers, libclang and jemalloc: what `cargo build` needs
-#   scripts/setup.sh lint    rustfmt and clippy; cargo-deny, cargo-audit and ruff in .tools/
-#   scripts/setup.sh test    python-dateutil and the Python client's dependencies in .tools/; Chromium and its driver for
-#                            the dashboard; ntfy for alerts; PostgreSQL for the outbox; curl and openssl for the commands in docs/
+#   scripts/setup.sh build   C++ compilers, libclang and jemalloc: what `cargo build` needs; Python for the test runner
+#   scripts/setup.sh dev     the same, and settings for contributors: incremental builds. Delete .tools/dev.toml to undo it
+#   scripts/setup.sh lint    rustfmt and clippy; cargo-deny, cargo-audit, ruff and prettier in .tools/
+#   scripts/setup.sh test    all that the tests of CI need. `make test` installs only the parts that its tests name:
+#                    python        the dependencies of the Python client and of its examples
+#                    typescript    the TypeScript client and its example, built
+#                    client        both of these
+#                    commands      curl, jq, openssl and ps, for the commands in docs/ and examples/
+#                    browser       Chromium and its driver for the dashboard, identity providers, and ntfy for alerts
+#                    postgresql    a server for the outbox
+#                    interpreters  the oldest Python and the oldest and newest Node.js, with the oldest packages
 #   scripts/setup.sh prove   docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for the deployment tests,
 #                            systemd-nspawn and QEMU for the tests under systemd,
 #                            iptables, iproute2 and xfsprogs for the fault tests, schemathesis in .tools/ for the HTTP API
+#   scripts/setup.sh dateutil  python-dateutil, as a second opinion on recurrence rules
 #   scripts/setup.sh package debhelper for `make package`
 #   scripts/setup.sh sbom    cargo-cyclonedx for releases, compiled into .tools/
-#   scripts/setup.sh typescript   builds the TypeScript client and its example; `lint` and `test` include it
 #   scripts/setup.sh book    mdbook for `make book`, compiled into .tools/
-#   scripts/setup.sh client  the libraries for Python and TypeScript, for `make bench`
 #   scripts/setup.sh peers   BullMQ, Graphile Worker, Celery, Procrastinate, DBOS, Absurd and their servers, for `make bench-peers`
+#   scripts/setup.sh conda FOLDER PACKAGE…   packages of conda-forge, for other scripts
 #
 # As root, or with sudo, packages are installed with the system's package manager. Otherwise libclang comes from PyPI
 # and goes into .tools/, and the deployment tests report what is missing.
@@ -58,6 +65,12 @@ PYTHON_LTS=(django==5.2.20 django-tasks==0.12.0 sqlalchemy==1.4.54 sentry-sdk==2
 say() { printf 'setup: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 
+# Runs a command, and shows its output only after a failure.
+quietly() {
+    local output
+    output=$("$@" 2>&1) || { echo "$output" >&2; return 1; }
+}
+
 # Runs a command as root. Asks for the password of sudo only on a terminal.
 as_root() {
     if [ "$(id -u)" = 0 ]; then "$@"
@@ -67,14 +80,20 @@ as_root() {
 
 can_apt() { command -v apt-get >/dev/null && as_root true; }
 
+# The lock is needed because the download of RocksDB runs beside the rest of the set-up.
+install_rattler() (
+    mkdir -p "$TOOLS"
+    exec {lock}>"$1.lock"
+    flock "$lock"
+    "$1/bin/python" -c 'import rattler' 2>/dev/null && exit
+    venv
+    { python3 -m venv --clear "$1" && "$1/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile "$RATTLER"; } >&2
+)
+
 # Installs packages of conda-forge: `conda_install FOLDER PACKAGE…`.
 conda_install() {
     local folder=$TOOLS/rattler
-    if ! "$folder/bin/python" -c 'import rattler' 2>/dev/null; then
-        venv
-        { python3 -m venv --clear "$folder" && "$folder/bin/python" -m pip install --quiet --disable-pip-version-check "$RATTLER"; } >&2 ||
-            return 1
-    fi
+    install_rattler "$folder" || return 1
     "$folder/bin/python" - "$@" >&2 <<'EOF'
 import asyncio, os, sys, rattler
 
@@ -125,6 +144,7 @@ build() {
     local missing=()
     command -v g++ >/dev/null || missing+=(build-essential)
     command -v clang++ >/dev/null || missing+=(clang)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     has_system_libclang || missing+=(libclang-dev)
     jemalloc >/dev/null || missing+=(libjemalloc-dev)
     # SETUP_LOCAL=1 skips the package manager, to test the installation without root.
@@ -137,8 +157,13 @@ build() {
         echo '[env]'
         if [ -z "${SETUP_LOCAL:-}" ] && jemalloc >/dev/null; then printf 'JEMALLOC_OVERRIDE = "%s"\n' "$(jemalloc)"; fi
         if [ -n "${SETUP_LOCAL:-}" ] || ! has_system_libclang; then [ -n "${LIBCLANG_PATH:-}" ] || local_libclang; fi
-    } >"$TOOLS/cargo.toml"
+    } >"$TOOLS/cargo.toml.$$"
+    # Another cargo may be reading the file.
+    mv "$TOOLS/cargo.toml.$$" "$TOOLS/cargo.toml"
 }
+
+# A new clone does without this, because it makes the first build slower.
+dev() { printf '[profile.dev]\nincremental = true\n' >"$TOOLS/dev.toml"; }
 
 # Compiles a cargo subcommand without optimisation, because it takes longer to compile than to run.
 cargo_tool() {
@@ -288,11 +313,10 @@ schemathesis() {
 }
 
 # If this fails, the tests that need the programs report it.
-test_needs() {
+commands() {
     local missing=() program
     for program in curl openssl jq; do command -v $program >/dev/null || missing+=("$program"); done
     command -v ps >/dev/null || missing+=(procps)
-    command -v chromium >/dev/null || command -v google-chrome >/dev/null || missing+=(chromium)
     [ ${#missing[@]} = 0 ] && return
     { can_apt && apt_install "${missing[@]}"; } || say "could not install ${missing[*]}: the tests that need them will report it"
 }
@@ -300,6 +324,9 @@ test_needs() {
 # If this fails, the tests of the dashboard report it.
 browser() {
     local folder=$TOOLS/browser
+    if ! command -v chromium >/dev/null && ! command -v google-chrome >/dev/null; then
+        { can_apt && apt_install chromium; } || say "could not install chromium: the tests of the dashboard will report it"
+    fi
     [ "$(cat "$folder/versions" 2>/dev/null)" = "${BROWSER[*]}" ] && return
     nodejs
     say "installing ${BROWSER[*]} into .tools/browser"
@@ -309,16 +336,26 @@ browser() {
         say "could not install them: the tests of the dashboard will report it"
 }
 
+# Prints a hash of all that the TypeScript client and its example are built from. src/openapi.ts is generated.
+typescript_sources() {
+    find {clients/typescript,examples/node}/{src,*.json} docs/openapi.json -type f ! -name openapi.ts -exec sha256sum {} + | sort | sha256sum
+}
+
 # Builds the TypeScript client and its example, with the packages of their lock files.
 typescript() {
-    local folder
+    local folder sources
     nodejs
+    sources=$(typescript_sources)
     for folder in clients/typescript examples/node; do
         if ! cmp -s $folder/package-lock.json $folder/node_modules/.installed; then
             say "installing the packages of $folder"
-            (cd $folder && npm ci --ignore-scripts --no-audit --no-fund --loglevel error && cp package-lock.json node_modules/.installed) >&2
+            (cd $folder && npm ci --ignore-scripts --no-audit --no-fund --loglevel error && cp package-lock.json node_modules/.installed) >/dev/null
         fi
-        npm run --silent --prefix $folder build >&2
+
+        [ ! -d $folder/dist ] || [ "$(cat $folder/node_modules/.built 2>/dev/null)" != "$sources" ] || continue
+        rm -f $folder/node_modules/.built
+        quietly npm run --silent --prefix $folder build
+        echo "$sources" >$folder/node_modules/.built
     done
 }
 
@@ -380,35 +417,66 @@ python_wheels() {
         --constraint <(grep -v ^pydantic clients/python/requirements.txt) flit_core "$3" && ln -s "$(realpath "$2")" "$folder/python"
 }
 
+# Installs a version of Python from conda-forge, and prints the path of its program.
+python_version() {
+    local prefix=$TOOLS/conda/python$1
+    "$prefix/bin/python" -m pip --version >/dev/null 2>&1 || conda_install "$prefix" "python=$1" pip ||
+        die "could not install Python $1 from conda-forge"
+    echo "$prefix/bin/python"
+}
+
 # Creates a virtual environment with pinned dependencies for the Python client and its examples.
 python_client() {
-    local folder=$TOOLS/python wanted=clients/python/requirements.txt oldest=$TOOLS/conda/python$PYTHON_OLDEST/bin/python python version
+    local folder=$TOOLS/python wanted=clients/python/requirements.txt python
     # Recreate it in the same cases as above, and when the requirements change.
-    cmp -s "$wanted" "$folder/requirements.txt" && "$folder/bin/python" -c 'import pytest' 2>/dev/null && return
+    cmp -s "$wanted" "$folder/requirements.txt" && "$folder/bin/python" -c 'import pluggy' 2>/dev/null && return
+
     say "installing the Python client's dependencies into .tools/python"
-    for version in $PYTHON_OLDEST $PYTHON_NEWEST; do
-        python=$TOOLS/conda/python$version/bin/python
-        "$python" -m pip --version >/dev/null 2>&1 || conda_install "$TOOLS/conda/python$version" "python=$version" pip ||
-            die "could not install Python $version from conda-forge"
-    done
-    { "$python" -m venv --clear "$folder" && "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile -r "$wanted" &&
-        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile --no-deps -t "$folder/lts" "${PYTHON_LTS[@]}" &&
-        python_wheels newest "$folder/bin/python" "$(grep ^pydantic== "$wanted")" && python_wheels oldest "$oldest" $PYDANTIC_OLDEST &&
+    python=$(python_version $PYTHON_NEWEST)
+    { "$python" -m venv --clear "$folder" &&
+        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile -r "$wanted" &&
         cp "$wanted" "$folder/"; } >&2 || die "could not install them"
 }
 
-for part in "${@:-build}"; do
-    case $part in
+# Installs the oldest Python and packages that the client supports. They are inside the virtual environment, and go with it.
+python_range() {
+    local folder=$TOOLS/python oldest
+    python_client
+    [ -e "$folder/wheels/oldest/python" ] && return
+
+    say "installing Python $PYTHON_OLDEST and older packages into .tools/python"
+    oldest=$(python_version $PYTHON_OLDEST)
+    rm -rf "$folder/lts" "$folder/wheels"
+    { "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile --no-deps -t "$folder/lts" "${PYTHON_LTS[@]}" &&
+        python_wheels newest "$folder/bin/python" "$(grep ^pydantic== clients/python/requirements.txt)" &&
+        python_wheels oldest "$oldest" $PYDANTIC_OLDEST; } >&2 || die "could not install them"
+}
+
+install_part() {
+    case $1 in
         build) build ;;
-        lint) lint; python_client; typescript ;;
-        test) test_needs; venv; dateutil; python_client; browser; receiver; postgresql; typescript; node_version oldest; node_version newest ;;
+        dev) build; dev ;;
+        lint) lint; install_part client ;;
+        test) for part in client commands browser postgresql interpreters; do install_part $part; done ;;
+        python) python_client ;;
+        typescript) typescript ;;
+        client) python_client; typescript ;;
+        commands) commands ;;
+        browser) nodejs; browser; receiver ;;
+        dateutil) venv; dateutil ;;
+        postgresql) postgresql ;;
+        interpreters) python_range; node_version oldest; node_version newest ;;
         prove) prove_needs; extract_program prometheus promtool; qemu; venv; helm; schemathesis; package ;;
         package) package ;;
         sbom) sbom ;;
-        typescript) typescript ;;
         book) book ;;
-        client) python_client; typescript ;;
         peers) peers ;;
-        *) die "unknown part '$part': expected build, lint, test, prove, package, sbom, typescript, book, client or peers" ;;
+        *) die "unknown part '$1': the head of scripts/setup.sh lists them" ;;
     esac
-done
+}
+
+if [ "${1:-}" = conda ]; then
+    conda_install "${@:2}"
+else
+    for wanted in "${@:-build}"; do install_part "$wanted"; done
+fi
