@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Builds schednode, schedworker, sched-supervise-8 and schedcli: `scripts/build.sh [--release]`.
+# Builds schednode, schedworker, sched-supervise-8 and schedcli: `scripts/build.sh [FLAG…]`, with flags of `cargo build`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 [ "${1:-}" = --release ] && kind=optimised || kind=debug
-[ -e .tools/librocksdb/$kind/librocksdb.a ] || echo "build: the first build compiles RocksDB and about 400 crates, which takes several minutes" >&2
+[ -e .tools/librocksdb/$kind/librocksdb.a ] || echo "build: the first build compiles about 400 crates, which takes several minutes" >&2
 
 # With jemalloc and huge pages, clang 14 takes a fifth less time for the same output. rustc has jemalloc built in, and gains less.
 export MALLOC_CONF=${MALLOC_CONF-thp:always,metadata_thp:always}

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Compiles RocksDB into .tools/librocksdb/KIND. storage/build.rs calls it with the kind `debug` or `optimised`.
+# Puts RocksDB into .tools/librocksdb/KIND. storage/build.rs calls it with the kind `debug` or `optimised`. The kind `debug` is downloaded
+# if that is possible (download-rocksdb.sh). Otherwise the library is compiled.
 #
 # The RocksDB crate compiles more than 300 files separately and parses most headers each time. This script uses a unity build, which RocksDB
 # supports: a few files include all others. It produces the same library from the crate's sources, definitions and flags, in a sixth of
@@ -29,8 +30,18 @@ mkdir -p "$FOLDER"
 exec {lock}>"$FOLDER.lock"
 flock $lock
 
-key=$({ "$CXX" --version; grep -A 1 -E '^name = "(librocksdb|lz4)-sys"' Cargo.lock; cat scripts/rocksdb.sh; } | sha256sum | cut -c1-16)
+key=$({ "$CXX" --version; grep -A 1 -E '^name = "(librocksdb|lz4)-sys"' Cargo.lock; cat scripts/*rocksdb.sh; } | sha256sum | cut -c1-16)
 if [ "$(cat "$FOLDER/key" 2>/dev/null)" = "$key" ] && [ -e "$FOLDER/librocksdb.a" ]; then exit 0; fi
+
+if [ "$1" = debug ] && [ "$(cat "$FOLDER/key" 2>/dev/null)" != "$key" ]; then
+    rm -rf "$FOLDER"
+    mkdir -p "$FOLDER"
+    if scripts/download-rocksdb.sh "$FOLDER"; then
+        echo "$key" >"$FOLDER/key"
+        exit 0
+    fi
+    echo "rocksdb: the download has failed, so it is compiled, which takes a minute longer" >&2
+fi
 
 # Prints the folder of a dependency's sources.
 sources_of() {

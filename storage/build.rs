@@ -1,4 +1,4 @@
-//! Compiles RocksDB with `scripts/rocksdb.sh`. There are two builds, debug and optimised, and this crate's optimisation level selects
+//! Provides RocksDB with `scripts/rocksdb.sh`. There are two builds, debug and optimised, and this crate's optimisation level selects
 //! between them. All Cargo profiles in a checkout share these two builds.
 
 use std::env::var;
@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Err("RocksDB did not compile; `make setup` installs the compilers".into());
     }
     println!("cargo:rerun-if-changed={SCRIPT}");
+    println!("cargo:rerun-if-changed=../scripts/download-rocksdb.sh");
     println!("cargo:rerun-if-changed=../Cargo.lock");
     println!("cargo:rustc-link-search=native={folder}/{kind}");
     Ok(())
