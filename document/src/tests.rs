@@ -342,6 +342,7 @@ fn task_errors_name_the_field() {
     assert_refused(&big, "action", "65536");
 }
 
+// Tier: ci.
 #[test]
 fn damaged_files_are_refused_or_read_but_never_panic() {
     // Xorshift: the same damage in every run.
@@ -400,6 +401,7 @@ fn yaml_aliases_are_detected() {
 }
 
 /// Whatever a file holds is read or refused; what is read and accepted is written as a document that means the same.
+// Tier: ci.
 #[test]
 fn fuzzed_documents_never_panic() {
     let words = [

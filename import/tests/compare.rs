@@ -148,6 +148,7 @@ fn text_without_times_is_refused() {
 }
 
 /// The job occurs once a year, so that a log of thousands of years takes little time.
+// Tier: ci.
 #[test]
 fn fuzz_log() {
     let jobs = cron_jobs("0 0 1 1 * ann sync\n");

@@ -1,4 +1,6 @@
 //! No input makes the import panic or run for long.
+//!
+//! Tier: ci.
 
 use sched_import::calendar::{self, EventEffect, Options};
 use sched_import::{

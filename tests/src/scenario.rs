@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 /// Creates a cluster and runs `test` on it. Panics with the nodes' logs if the test returns an error, panics or exceeds `limit`.
 ///
-/// Several scenarios run at a time. Tests that measure belong to the proofs, which run one after the other (`scripts/prove.sh`).
+/// Several scenarios run at a time. Tests that measure belong to the proofs, which run one after the other (`scripts/runner/parts.py`).
 ///
 /// # Panics
 /// If the test fails.

@@ -2,10 +2,12 @@
 //!
 //! A script asks for what it cannot do itself with lines such as `@kill 0`, `@start 0` and `@leader`, and gets one line as the answer. All
 //! else that it prints is shown when it fails. `scripts/setup.sh test` installs what they need.
+//!
+//! Tier: ci, with browser.
 
 use anyhow::{Context, Result, bail, ensure};
 use sched_tests::load::figures;
-use sched_tests::{Cluster, Plan, binaries, is_prove_run, scenario, tasks};
+use sched_tests::{Cluster, Plan, binaries, scenario, tasks};
 use serde_json::json;
 use std::process::Stdio;
 use std::time::Duration;
@@ -127,7 +129,7 @@ fn job_is_paused_slowed_and_retried_by_cause_after_a_bad_deployment() {
 }
 
 #[test]
-fn steps_appear_live_and_are_answered_and_repeated() {
+fn steps_are_answered_and_repeated_and_appear_promptly() {
     run_browser_test(1, SHORT_TIMEOUT, "steps.mjs");
 }
 
@@ -165,6 +167,7 @@ fn new_user_hears_of_a_failure_and_mends_it_in_the_browser() -> Result<()> {
     Ok(())
 }
 
+// Tier: prove, with browser and python.
 #[test]
 fn people_sign_on_with_django_oauth_toolkit() -> Result<()> {
     if is_installed(".tools/python/bin/python")? {
@@ -188,9 +191,8 @@ fn dashboard_without_a_quorum_shows_local_state_promptly() {
     run_browser_test(3, SHORT_TIMEOUT, "quorum.mjs");
 }
 
+// Tier: prove, with browser.
 #[test]
 fn bulk_actions_on_thousands_of_runs_apply_once() {
-    if is_prove_run() {
-        run_browser_test(3, LONG_TIMEOUT, "bulk.mjs");
-    }
+    run_browser_test(3, LONG_TIMEOUT, "bulk.mjs");
 }

@@ -1,5 +1,7 @@
 //! A rolling upgrade from the last release, which `scripts/mixed.sh` builds: old and new nodes serve together, and all can go back to the old
 //! release until the cluster is upgraded. Tasks and the jobs of both libraries run meanwhile. Nothing is lost, and no alarm is sent.
+//!
+//! Tier: prove.
 
 use anyhow::{Context, Result, ensure};
 use sched_tests::hook::{Hook, Notification};

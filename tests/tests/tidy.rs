@@ -397,6 +397,7 @@ struct DocumentedCommand {
     flags: Vec<String>,
 }
 
+// Tier: ci.
 #[test]
 fn documented_flags_exist() {
     let mut places: BTreeMap<DocumentedCommand, String> = BTreeMap::new();

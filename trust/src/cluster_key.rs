@@ -347,6 +347,7 @@ mod tests {
     }
 
     /// Mutates the bytes within the PEM blocks; a damaged PEM file seldom reaches the parsers behind it.
+    // Tier: ci.
     #[test]
     fn fuzz_key() {
         let key = ClusterKey::generate().unwrap();

@@ -93,6 +93,7 @@ fn derive_key(rounds: u32, salt: &[u8], passphrase: &[u8]) -> Option<SingleUseKe
 mod tests {
     use super::*;
 
+    // Tier: ci.
     #[test]
     fn decryption_requires_correct_passphrase_and_intact_value() {
         let locked = EncryptedValue::new(b"canary", b"correct horse").unwrap();

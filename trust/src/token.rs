@@ -269,6 +269,7 @@ mod tests {
         assert!(!shown.contains("vov2") && !shown.contains("171"), "{shown}");
     }
 
+    // Tier: ci.
     #[test]
     fn fuzz_token() {
         let seed = token().to_text().as_bytes().to_vec();

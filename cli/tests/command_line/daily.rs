@@ -97,6 +97,7 @@ async fn list_fits_100_columns_and_sorts_by_failure_name_and_host() {
     assert_contains_all(&run_ok(&cluster, "list -o wide").await, &["FAILING  FAILED", "pg_dump shop"]);
 }
 
+// Tier: ci.
 #[tokio::test]
 async fn status_lists_the_newest_of_more_than_100_problems() {
     let cluster = start_node_with_slots(1).await;

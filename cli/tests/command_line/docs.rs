@@ -64,6 +64,7 @@ async fn run_example_block(block: &str) -> String {
 }
 
 /// Checks the `console` blocks of all pages, and of `transcripts.txt`. `tests/tests/cluster/docs.rs` runs the `sh` blocks, on real nodes.
+// Tier: ci.
 #[tokio::test]
 async fn console_examples_in_docs_match_actual_output() {
     let mut examples = 0;

@@ -122,6 +122,7 @@ fn build_command_line(row: &InvalidValueCase) -> String {
 }
 
 /// Each message names the flag, the value, and what would be right.
+// Tier: ci.
 #[tokio::test]
 async fn invalid_value_error_names_flag_value_and_valid_example() {
     let cluster = Fixture::start();

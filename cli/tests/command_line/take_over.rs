@@ -1,5 +1,7 @@
 //! `import --take-over` and `import undo`, with a real node and the files of a machine in a folder. `tests/systemd/take_over.sh` counts
 //! the starts under a real cron and systemd.
+//!
+//! Tier: ci.
 
 use crate::support::{CliOutput, Endpoints as _, assert_contains_all, run_json, run_ok, run_on_machine};
 use sched_core::Timestamp;

@@ -256,6 +256,7 @@ fn repeat_until_done(state: &mut State, command: &Command, changes_max: usize) -
     }
 }
 
+// Tier: ci.
 #[test]
 fn retention_deletes_many_runs_in_several_entries() {
     let mut state = State::new();
@@ -368,6 +369,7 @@ fn overdue_runs_with_many_dependents_are_stopped_in_several_entries() {
     state.check();
 }
 
+// Tier: ci.
 #[test]
 fn session_expiry_with_many_dependents_spans_several_entries() {
     let mut state = State::new();
@@ -433,6 +435,7 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
     state.check();
 }
 
+// Tier: ci.
 #[test]
 fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
     let mut state = State::new();
@@ -479,6 +482,7 @@ fn large_parameters_for_many_followers_are_copied_in_several_entries() {
     assert!((1..=7).contains(&recorded), "{recorded} in one entry");
 }
 
+// Tier: ci.
 #[test]
 fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     let mut state = State::new();
@@ -500,6 +504,7 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     state.check();
 }
 
+// Tier: ci.
 #[test]
 fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
     const TASKS: usize = 100;
@@ -632,6 +637,7 @@ fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     state.check();
 }
 
+// Tier: ci.
 #[test]
 fn backlog_behind_a_rate_costs_nothing_while_it_waits() {
     let mut state = State::new();

@@ -1,6 +1,8 @@
 //! Compares the leader's plan and `apply` with a small independent model, for every combination of missed-run policy, overlap policy, time
 //! without a leader and run length. Every occurrence ends as exactly one of: a run, a ledger line for a skipped occurrence, or part of a
 //! missed range.
+//!
+//! Tier: ci.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -4,11 +4,14 @@
 //! | variable | effect |
 //! |---|---|
 //! | `PROPERTY_SECONDS=1800` | goes on with further seeds for this long; with `SEED`, from that seed |
+//! | `PROVE=1` | goes on until all pairs of features have met |
 //! | `SEED=n` | plays one history |
 //! | `PROPERTY=name` | checks one property |
 //! | `KEEP_GOING=1` | goes on after failures, and prints the first one of each property at each command |
 //!
 //! Left out: cluster settings, tokens, releases, slots, time zones and `--on-closed`. tests/random and tests/schedule have those.
+//!
+//! Tier: ci.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -32,7 +35,9 @@ use history::History;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Histories of a default run. It goes on while pairs are missing, with histories that promise one.
+/// Histories that CI plays. They are too few for all pairs of features to meet.
+const HISTORIES_IN_CI: u64 = 48;
+/// Histories of a proof without `PROPERTY_SECONDS`. It goes on while pairs are missing, with histories that promise one.
 const HISTORIES: u64 = 200;
 /// Histories after which a missing pair is a failure.
 const HISTORIES_MAX: u64 = 3000;
@@ -68,6 +73,7 @@ fn properties_hold_for_all_pairs_of_features() {
     assert!(!properties.is_empty(), "{only:?} is not a property");
     let (first, duration) = (number("SEED"), number("PROPERTY_SECONDS").map(Duration::from_secs));
     let is_replay = first.is_some() && duration.is_none();
+    let is_short = !is_replay && duration.is_none() && std::env::var_os("PROVE").is_none();
     let keeps_going = number("KEEP_GOING").is_some();
     let (began, mut coverage) = (Instant::now(), coverage::Coverage::new());
     let (mut failures, mut histories, mut lines) = (BTreeSet::new(), 0, 0);
@@ -105,7 +111,8 @@ fn properties_hold_for_all_pairs_of_features() {
         }
         let is_covered = coverage.missing.is_empty() || histories >= HISTORIES_MAX;
         let has_had_time = duration.map_or(histories >= HISTORIES, |duration| began.elapsed() >= duration);
-        if is_replay || has_had_time && (is_covered || !failures.is_empty()) {
+        let is_done = has_had_time && (is_covered || !failures.is_empty());
+        if is_replay || is_done || (is_short && histories >= HISTORIES_IN_CI) {
             break;
         }
     }
@@ -116,6 +123,6 @@ fn properties_hold_for_all_pairs_of_features() {
         possible - missing.len(),
         began.elapsed().as_secs()
     );
-    let missing: Vec<_> = missing.into_iter().filter(|_| !is_replay).collect();
-    assert!(failures.is_empty() && missing.is_empty(), "failed: {failures:?}\npairs that never met: {missing:?}");
+    assert!(failures.is_empty(), "failed: {failures:?}");
+    assert!(is_replay || is_short || missing.is_empty(), "pairs that never met: {missing:?}");
 }

@@ -2,6 +2,8 @@
 //! the same bytes, and rejected entries change nothing.
 //!
 //! Prints its seeds; `SEED=n cargo test -p sched-core --test random` replays one.
+//!
+//! Tier: ci.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

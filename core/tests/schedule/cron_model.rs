@@ -255,6 +255,7 @@ fn cron_occurrences_match_the_minute_by_minute_model() {
     }
 }
 
+// Tier: ci.
 #[test]
 fn cron_occurrences_match_the_second_by_second_model() {
     for seed in seeds("cron_occurrences_match_the_second_by_second_model") {

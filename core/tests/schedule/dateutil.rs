@@ -16,7 +16,7 @@ const RULE_TIME_LIMIT_S: &str = "0.25";
 
 const REPOSITORY_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Returns a Python with dateutil: from `scripts/setup.sh test`, or from the system.
+/// Returns a Python with dateutil: from `scripts/setup.sh dateutil`, or from the system.
 pub(crate) fn python() -> Option<PathBuf> {
     let own = Path::new(REPOSITORY_ROOT).join(".tools/dateutil/bin/python");
     [own, "python3".into(), "/usr/bin/python3".into()].into_iter().find(|python| {
@@ -53,10 +53,11 @@ fn cases(python: &Path, seed: u64) -> String {
     String::from_utf8(output.stdout).expect("JSON is UTF-8")
 }
 
+// Tier: prove, with dateutil.
 #[test]
 fn newly_generated_rrules_match_python_dateutil() {
     let Some(python) = python() else {
-        return skip_or_fail_in_ci("no Python with dateutil (scripts/setup.sh test installs it into .tools/)");
+        return skip_or_fail_in_ci("no Python with dateutil (scripts/setup.sh dateutil installs it into .tools/)");
     };
     let seed = fresh_seed("newly_generated_rrules_match_python_dateutil");
     let parts: Vec<String> = std::thread::scope(|scope| {

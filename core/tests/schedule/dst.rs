@@ -375,6 +375,7 @@ fn compile_wall_clock_rule(rule: &str, zone: &str, dst: DstPolicy) -> Recurrence
     })
 }
 
+// Tier: ci.
 #[test]
 fn occurrences_around_clock_changes_match_the_model() {
     let (mut compared, mut number) = (0, 0);

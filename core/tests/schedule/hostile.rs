@@ -213,6 +213,7 @@ fn rules_that_never_occur_are_rejected() {
     }
 }
 
+// Tier: ci.
 #[test]
 fn extreme_rules_stay_within_cpu_time_limit() {
     let zones = ["UTC", "Europe/Zurich", "Australia/Lord_Howe"];

@@ -388,6 +388,7 @@ fn check_occurrences(
     }
 }
 
+// Tier: ci.
 #[test]
 fn rrule_occurrences_match_the_day_by_day_model() {
     let sets =

@@ -18,10 +18,11 @@ const CASE_COUNT: usize = 2_000;
 /// How dateutil treats changes of the clock.
 const RFC_5545: DstPolicy = DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First);
 
+// Tier: prove, with dateutil.
 #[test]
 fn pairs_of_random_schedules_match_python_dateutil() {
     let Some(python) = python() else {
-        return skip_or_fail_in_ci("no Python with dateutil (scripts/setup.sh test installs it into .tools/)");
+        return skip_or_fail_in_ci("no Python with dateutil (scripts/setup.sh dateutil installs it into .tools/)");
     };
     let (seed, count) = (fresh_seed("pairs_of_random_schedules_match_python_dateutil"), CASE_COUNT / stride());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/needs_oracle.py");

@@ -113,6 +113,7 @@ pub(crate) fn assert_no_differences(differences: &[String], cases: usize, source
     );
 }
 
+// Tier: ci.
 #[test]
 fn rrule_corpus_matches_python_dateutil() {
     let (path, text) = read_cases();

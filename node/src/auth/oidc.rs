@@ -266,6 +266,7 @@ mod tests {
     }
 
     /// An input is a discovery document, a key set, claims that the provider signs, or else an ID token.
+    // Tier: ci.
     #[test]
     fn fuzz_sign_on() {
         let read = |name: &str| std::fs::read_to_string(sched_fuzz::corpus("sign_on").join(name)).unwrap();

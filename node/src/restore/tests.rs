@@ -157,6 +157,7 @@ async fn backup_of_the_unpublished_format_is_rejected_with_advice() {
     assert!(!new.exists());
 }
 
+// Tier: ci.
 #[tokio::test]
 async fn an_encrypted_key_needs_its_passphrase() {
     let folder = tempfile::tempdir().unwrap();
@@ -214,6 +215,7 @@ fn backup_header_encoding_is_stable() {
 }
 
 /// A backup is read or rejected, whatever its head contains. An input is the body of a head, which gets a valid checksum.
+// Tier: ci.
 #[test]
 fn fuzz_backup() {
     let folder = tempfile::tempdir().unwrap();

@@ -301,6 +301,7 @@ impl XorShiftRng {
     }
 }
 
+// Tier: ci.
 #[test]
 fn damaged_messages_are_refused_or_read_but_never_panic() {
     let request = v1::SubmitRequest {

@@ -22,6 +22,7 @@ fn pattern(text: &str) -> ParamSpec {
     ParamSpec { pattern: Some(text.to_owned()), ..ParamSpec::default() }
 }
 
+// Tier: ci.
 #[test]
 fn any_value_arrives_as_one_argument_query_value_or_json_string() {
     let parts = ["", " ", "\"", "'", "\n", "\\", "&a=", "#", "+", "%41", "$1", "ü", "{param:SHOP}"];

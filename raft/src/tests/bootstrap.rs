@@ -7,6 +7,7 @@ use crate::{BootstrapState, RaftError};
 use sched_storage::{DataDir, Storage};
 use std::collections::BTreeMap;
 
+// Tier: ci.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_works_in_any_order_and_across_restarts() {
     for order in [[0, 1, 2], [2, 0, 1]] {
@@ -113,6 +114,7 @@ fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun
     }
 }
 
+// Tier: ci.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crash_at_any_step_of_bootstrap_is_harmless() {
     for (agreed, belong) in [(1, 0), (3, 0), (3, 1), (3, 3)] {

@@ -168,6 +168,7 @@ async fn leadership_transfer_needs_no_election_timeout() {
     cluster.stop_all().await;
 }
 
+// Tier: ci.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_by_snapshot_under_load() {
     let mut cluster = Cluster::start_and_bootstrap(3, |options| {

@@ -31,6 +31,7 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, Guard> for Builder {
     }
 }
 
+// Tier: ci.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn openraft_suite_passes_on_rocksdb() {
     let suite = Suite::<TypeConfig, Log, StateMachine, Builder, Guard>::test_all(Builder);

@@ -186,6 +186,7 @@ mod tests {
     }
 
     /// Manifests from peers are refused unless all file names are plain and the sizes add up.
+    // Tier: ci.
     #[test]
     fn fuzz_manifest() {
         let seed = |names: &[&str]| {

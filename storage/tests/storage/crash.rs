@@ -196,6 +196,7 @@ fn run_child(path: &Path, seed: u64, ops: u64, acknowledgements: usize) -> Optio
     last
 }
 
+// Tier: ci.
 #[test]
 fn no_acknowledged_operation_is_lost_after_sigkill() {
     let seed = choose_seed();

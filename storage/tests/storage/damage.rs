@@ -129,14 +129,17 @@ fn sample_files_by_kind(whole: &Path, rng: &mut StdRng) -> Vec<PathBuf> {
         let kind = file_kind(file.strip_prefix(whole).unwrap());
         kinds.entry(kind).or_default().push(file);
     }
+
+    let files_of_a_kind = if std::env::var_os("PROVE").is_some() { 4 } else { 1 };
     for files in kinds.values_mut() {
-        while files.len() > 4 {
+        while files.len() > files_of_a_kind {
             files.remove(rng.random_range(0..files.len()));
         }
     }
     kinds.into_values().flatten().collect()
 }
 
+// Tier: ci.
 #[test]
 fn damage_is_reported_or_repaired() {
     let seed = choose_seed();

@@ -1,4 +1,6 @@
 //! Tables used as queues: reading the head stays fast, and every view is consistent.
+//!
+//! Tier: ci.
 
 use crate::support::*;
 use rand::rngs::StdRng;

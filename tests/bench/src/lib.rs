@@ -4,6 +4,8 @@
 //!
 //! A row holds the setting, the targets and the measured figures. Nodes, load generator and measurement share this machine's cores;
 //! `foreign_cores` is what other programs used. Quote only rows where it is low.
+//!
+//! Tier: ci.
 #![forbid(unsafe_code)]
 
 mod against;

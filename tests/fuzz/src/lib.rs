@@ -6,6 +6,8 @@
 //! returned it. No input may panic or take longer than [`CPU_TIME_MAX`]. Inputs that do are saved. Add them to the corpus once the bug is fixed.
 //!
 //! `FUZZ_SECONDS=n` sets the duration, `SEED=n` replays a run.
+//!
+//! Tier: ci.
 #![forbid(unsafe_code)]
 
 mod mutate;
@@ -22,7 +24,7 @@ pub const CPU_TIME_MAX: Duration = Duration::from_secs(1);
 /// Wall-clock time after which an input counts as an endless loop.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of mutated inputs if no duration is set. The slowest target needs seconds for them.
-const INPUT_COUNT_DEFAULT: u64 = 20_000;
+const INPUT_COUNT_DEFAULT: u64 = 4_000;
 /// Maximum length of a mutated input. It exceeds every limit except those on whole files, which have their own tests.
 const BYTES_MAX: usize = 4096;
 

@@ -11,6 +11,8 @@
 //! | `dir.rs`, `log.rs`, `tables.rs`, `snapshots.rs` | storage on such a disk, behind the traits of `sched-storage` |
 //! | `host.rs` | one node, and its starts and crashes |
 //! | `mutants.rs`, `apply.rs` | faults of the product that the simulation must find |
+//!
+//! Tier: ci.
 #![forbid(unsafe_code)]
 
 mod apply;

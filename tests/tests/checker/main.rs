@@ -1,4 +1,6 @@
 //! Tests of the checker: it accepts generated valid histories, and finds the violation in each corrupted one.
+//!
+//! Tier: prove.
 
 mod calls;
 mod generate;

@@ -36,6 +36,7 @@ macro_rules! pages {
 }
 
 pages! {
+    // Tier: quick, with commands.
     readme: "README.md", 0;
     access: "docs/guides/access.md", 1;
     alerts: "docs/reference/alerts.md", 1;
@@ -52,7 +53,9 @@ pages! {
     remote_workers: "docs/reference/remote-workers.md", 1;
     runbook: "docs/guides/runbook.md", 3;
     security: "docs/reference/security.md", 1;
+    // Tier: quick, with commands.
     start: "docs/tutorials/start.md", 0;
+    // Tier: quick, with commands.
     steps: "docs/guides/steps.md", 1;
     tasks: "docs/reference/tasks.md", 1;
     workers: "docs/guides/workers.md", 1;
@@ -238,6 +241,7 @@ fn matches_pattern(line: &str, shown: &str) -> bool {
     rest.ends_with(last)
 }
 
+// Tier: quick.
 #[test]
 fn documented_output_is_compared_ignoring_numbers() {
     for (line, shown, expected) in [
@@ -252,6 +256,7 @@ fn documented_output_is_compared_ignoring_numbers() {
     }
 }
 
+// Tier: quick.
 #[test]
 fn each_page_with_commands_has_a_test() {
     // `tidy.rs` checks that the table of contents lists every page.
@@ -311,6 +316,7 @@ fn three_machines_form_a_cluster_with_the_documented_settings() {
     });
 }
 
+// Tier: quick.
 #[test]
 fn example_tasks_are_created_once_and_run() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {

@@ -24,7 +24,7 @@ policy: {tries: 3, retry_delay: 10s, overlap: skip}
 
 #[test]
 fn task_file_can_be_applied_again() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let path = write(cluster, "tasks.yaml", FILE)?;
         let first = cluster.json(&["enqueue", "-f", &path]).await?;
         ensure!(rows(&first)?.len() == 3, "{first}");

@@ -75,6 +75,7 @@ async fn save_in_editor(cluster: &Cluster, path: &str, document: &str) -> Result
     Ok(node.http(("POST", path), &[FORM_CONTENT_TYPE], &form).await?.body)
 }
 
+// Tier: ci, with client.
 #[test]
 fn every_client_interface_gives_the_same_answer_to_a_task_document() {
     scenario(Plan::nodes(1).with_arg("--slots=0"), 2 * SCENARIO_TIMEOUT, async |cluster| {

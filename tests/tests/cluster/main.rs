@@ -1,4 +1,6 @@
 //! User-level tests on real clusters, driven by the command line tool.
+//!
+//! Tier: ci, with commands.
 
 mod alerts;
 mod backup;

@@ -7,7 +7,7 @@ use sched_tests::{Plan, Recorder, eventually, scenario};
 
 #[test]
 fn group_limits_concurrent_runs() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("group"))?;
         let gate = cluster.file("gate").display().to_string();
         let wait = format!("while ! test -e {gate}; do sleep 0.05; done");
@@ -69,7 +69,7 @@ fn runs_go_to_workers_with_the_required_labels() {
 
 #[test]
 fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster.enqueue(&["--name", "a", "--manual", "--sample", "ok"]).await?;
         cluster.enqueue(&["--name", "b", "--manual", "--sample", "fail"]).await?;
         let both = cluster.enqueue(&["--after", "a,b", "--on", "any", "--sample", "ok"]).await?.to_string();

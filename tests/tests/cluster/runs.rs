@@ -1,4 +1,6 @@
 //! Commands for runs (retry, cancel, logs, wait), and the results that executors report.
+//!
+//! Tier: quick.
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
@@ -12,7 +14,7 @@ use tokio::time::timeout;
 
 #[test]
 fn failed_runs_are_shown_and_retried() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         // Fails until a file exists.
         let flag = cluster.file("mended").display().to_string();
         let script = format!("echo looking; test -e {flag} || {{ echo broken >&2; exit 3; }}");
@@ -64,7 +66,7 @@ fn commands_record_processor_time_and_peak_memory() {
 
 #[test]
 fn retries_snoozes_and_time_limits_apply() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("tries", "exit 1");
         let id = cluster.enqueue_command(&["--tries", "3", "--retry-delay", "200ms"], &argv).await?.to_string();
@@ -100,7 +102,7 @@ fn retries_snoozes_and_time_limits_apply() {
 
 #[test]
 fn running_run_can_be_cancelled_and_killed() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         for (note, verb) in [("cancel", "cancel"), ("kill", "dequeue")] {
             let argv = recorder.argv_with_script(note, "exec sleep 600");

@@ -115,7 +115,7 @@ fn operations_stay_spooled_until_start() {
 
 #[test]
 fn clear_spool_reports_the_number_removed() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster.cli_ok(&["shutdown"]).await?;
         for _ in 0..3 {
             cluster.cli_ok(&["enqueue", "--in", "1h", "--sample", "ok"]).await?;

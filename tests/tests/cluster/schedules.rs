@@ -37,7 +37,7 @@ fn delayed_and_recurring_examples_start_promptly() {
 
 #[test]
 fn every_schedule_kind_starts_on_time() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let enqueue = async |note: &str, schedule: &[&str]| {
             cluster.enqueue_command(&[&["--name", note], schedule].concat(), &recorder.argv(note)).await

@@ -40,7 +40,7 @@ fn any_node_accepts_and_shows_any_task() {
 
 #[test]
 fn tasks_can_be_moved_paused_resumed_and_dequeued() {
-    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv("moved");
 

@@ -134,6 +134,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
     });
 }
 
+// Tier: quick.
 #[test]
 fn job_continues_across_a_change_of_leader() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {

@@ -11,6 +11,8 @@
 //! `tests/systemd/` tests the Debian package, and `tests/kubernetes/` the chart and Jobs on a real Kubernetes.
 //!
 //! A test that cannot run on this machine prints the reason. With `CI=true`, it fails.
+//!
+//! Tier: prove.
 
 mod actions;
 mod chart;

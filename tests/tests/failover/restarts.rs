@@ -3,13 +3,11 @@
 use anyhow::{Context, ensure};
 use sched_proto::v1::{AttemptEnd, RunState};
 use sched_tests::load::feed::{Feed, FeedResults};
-use sched_tests::{Plan, Recorder, scenario};
+use sched_tests::{Plan, Recorder, is_prove_run, scenario};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of kills.
-const KILLS: usize = 6;
 /// Starts between two kills: one and a half seconds of them.
 const STARTS_BETWEEN_KILLS: usize = 15;
 /// Timeout for expected events.
@@ -22,12 +20,14 @@ fn delivery(number: u64) -> &'static str {
 
 #[test]
 fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
+    // A follower and the leader die in turns.
+    let kills = if is_prove_run() { 6 } else { 2 };
     scenario(Plan::nodes(3), Duration::from_secs(300), async |cluster| {
         let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start_with_delivery(cluster, &recorder, "exec sleep 0.3", delivery)?;
         recorder.wait_for_starts("0", 1, EVENT_TIMEOUT).await?;
         let mut killed = BTreeSet::new();
-        for kill in 0..KILLS {
+        for kill in 0..kills {
             let before = recorder.starts().len();
             let more = recorder.wait_until("tasks start", EVENT_TIMEOUT, |starts| {
                 (starts.len() >= before + STARTS_BETWEEN_KILLS).then_some(())
@@ -77,7 +77,7 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
             again += usize::from(heard.len() > 1);
         }
         println!(
-            "{KILLS} restarts after kill -9: {} tasks, {} LOST, {again} at-least-once ones started again and flagged",
+            "{kills} restarts after kill -9: {} tasks, {} LOST, {again} at-least-once ones started again and flagged",
             account.runs.len(),
             lost.len()
         );

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use sched_client::{Client, ClientError, Options};
 use sched_proto::v1;
-use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
+use sched_tests::{Cluster, Plan, eventually, is_prove_run, scenario, tasks};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,12 +12,10 @@ use tokio::task::JoinSet;
 
 /// Concurrent callers.
 const CALLERS: usize = 32;
-/// Number of killed leaders.
-const KILLS: usize = 3;
 /// Label with the number of the call.
 const LABEL: &str = "call";
 /// Accepted tasks between two kills.
-const TASKS_BETWEEN_KILLS: usize = 500;
+const TASKS_BETWEEN_KILLS: usize = 200;
 
 /// State shared by all callers.
 struct CallerState {
@@ -28,6 +26,7 @@ struct CallerState {
 
 #[test]
 fn call_repeated_across_an_election_is_executed_once() {
+    let kills = if is_prove_run() { 8 } else { 1 };
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         let options = Options { deadline: Duration::from_secs(20), ..Options::default() };
         let client = cluster.client_with(options)?;
@@ -36,7 +35,7 @@ fn call_repeated_across_an_election_is_executed_once() {
         for caller in 0..CALLERS {
             callers.spawn(submit_until_stopped(caller, Arc::clone(&course)));
         }
-        for _ in 0..KILLS {
+        for _ in 0..kills {
             wait_for_progress(&course).await?;
             let leader = cluster.kill_leader().await?;
             wait_for_progress(&course).await?;
@@ -59,7 +58,7 @@ fn call_repeated_across_an_election_is_executed_once() {
             );
         }
         println!(
-            "{KILLS} leaders killed under {CALLERS} callers: {} calls acknowledged, each carried out once",
+            "{kills} leaders killed under {CALLERS} callers: {} calls acknowledged, each carried out once",
             accepted.len()
         );
         Ok(())

@@ -3,7 +3,7 @@
 use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
 use sched_proto::v1;
-use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
+use sched_tests::{Cluster, Plan, eventually, promptly, scenario, tasks};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -92,8 +92,11 @@ fn run_needs_two_log_entries_alone_and_one_in_a_backlog() {
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let finished = async |count| {
-            while node.status().await?.finished < count {}
-            Ok(())
+            promptly("the runs finish", SCENARIO_TIMEOUT, async || {
+                ensure!(node.status().await?.finished >= count);
+                Ok(())
+            })
+            .await
         };
         let one_by_one = async {
             for count in 1..=100 {

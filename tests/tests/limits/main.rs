@@ -1,5 +1,7 @@
 //! Invalid input on the command line, on the wire, as raw bytes on the ports, and in the daemon's flags. Errors must say what was wrong,
 //! where, and what is accepted. Nothing is stored, and the node continues.
+//!
+//! Tier: ci.
 
 mod backlogs;
 mod command_line;

@@ -1,6 +1,8 @@
 //! Model checking of the protocol of one run: explores all interleavings of two workers, their leader and its successors.
 //!
 //! `docs/contributing/proof.md` describes the model and its limits.
+//!
+//! Tier: prove.
 
 mod offline;
 mod polls;

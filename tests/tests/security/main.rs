@@ -2,6 +2,8 @@
 //!
 //! Attackers here have what the threat model gives them: the network, a browser, a token without rights, a worker or a task. The tests give
 //! them an admin's rights wherever something else must stop them.
+//!
+//! Tier: ci, with commands.
 
 mod audit;
 mod browsers;

@@ -1,4 +1,6 @@
 //! People and links choose neither a name nor a text. `tests/browser/sign-on-attacks.mjs` has the wrong answers of providers.
+//!
+//! Tier: ci, with browser.
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, words};
 use anyhow::{Context, Result, ensure};

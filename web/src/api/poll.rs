@@ -460,6 +460,7 @@ impl<'de> Visitor<'de> for CheckedJson {
 mod tests {
     use super::*;
 
+    // Tier: ci.
     #[test]
     fn fuzz_poll() {
         let words = ["\"result\":", "\"delay\":\"1s\",", "null", "snoozed", "refused", "\\ud83d", "\\\"", "{}", "[]"];

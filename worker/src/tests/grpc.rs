@@ -155,6 +155,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     assert!(goodbyes.ends_with(&[true]), "{goodbyes:?}");
 }
 
+// Tier: ci.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_runs_pass_through_one_stream() {
     let mut server = Server::start().await;

@@ -394,6 +394,7 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
 ///
 /// An input is pieces of a length of two bytes and a body, each put into a block whose checksum is right, which chance would hardly ever
 /// hit; what is left of it follows as it is.
+// Tier: ci.
 #[test]
 fn fuzz_journal() {
     use super::record::{Block, FileHeader};

@@ -1,6 +1,8 @@
 //! Fuzzes every parser of `core` and `proto`.
 //!
 //! The tests for task documents are in `cli` and those for snapshot manifests in `storage`, next to the parsers.
+//!
+//! Tier: ci.
 
 mod commands;
 

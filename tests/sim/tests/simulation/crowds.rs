@@ -1,4 +1,6 @@
 //! Liveness with more objects than any round or page of a duty takes. The leader and a prefetching worker die on the way.
+//!
+//! Tier: prove.
 
 use crate::actor::{QUEUE, SimWorker};
 use crate::recorder::Recorder;

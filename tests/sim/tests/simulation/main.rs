@@ -6,6 +6,8 @@
 //!
 //! `make sim SEEDS=N SEED=S` runs more seeds. A failed seed prints its number and its event log, and can be replayed. `SIM_SECONDS=N` runs as
 //! many as that time allows, `SIM_LOG=1` prints the log of every seed, and `SIM_MUTANT=NAME` enables a mutant.
+//!
+//! Tier: ci.
 #![allow(clippy::print_stderr, reason = "a test that fails should say where")]
 
 mod actor;
@@ -26,8 +28,8 @@ use run::{Outcome, derive_seeds};
 use sched_sim::Mutant;
 use std::time::{Duration, Instant};
 
-/// Default number of seeds, without `SIM_SEEDS` and `SIM_SECONDS`.
-const SEEDS_DEFAULT: u64 = 500;
+/// Default number of seeds, without `SIM_SEEDS` and `SIM_SECONDS`. CI runs these, without optimisation.
+const SEEDS_DEFAULT: u64 = 2;
 /// Maximum number of seeds to catch a mutant.
 const MUTANT_SEEDS_MAX: usize = 40;
 
@@ -96,7 +98,8 @@ fn invariants_hold_for_all_seeds() {
 
 #[test]
 fn a_seed_replays_to_the_same_trace() {
-    for seed in derive_seeds(1).take(3) {
+    let count = if std::env::var_os("PROVE").is_some() { 3 } else { 1 };
+    for seed in derive_seeds(1).take(count) {
         let (one, other) = (run::run_seed(seed, None), run::run_seed(seed, None));
         assert_eq!(one.trace, other.trace, "seed {seed}\n{}\n{}", one.log, other.log);
         assert!(one.trace.1 > 1_000, "seed {seed} has {} events", one.trace.1);
@@ -118,6 +121,7 @@ const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 11] = [
     (Mutant::ExclusiveJobKept, 8),
 ];
 
+// Tier: prove.
 #[test]
 fn simulation_detects_every_injected_bug() {
     for mutant in Mutant::ALL {

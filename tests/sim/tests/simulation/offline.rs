@@ -1,4 +1,6 @@
 //! Local tasks while their worker is cut off, restarted or has its clock stepped, and while the cluster has no majority.
+//!
+//! Tier: prove.
 
 use crate::actor::SimWorker;
 use crate::faults::WorkerHandle;

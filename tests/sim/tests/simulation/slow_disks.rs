@@ -1,4 +1,6 @@
 //! Elections on disks that take a long time for each sync.
+//!
+//! Tier: prove.
 
 use crate::run::block_on_seeded_runtime;
 use sched_sim::{ClusterSetup, Environment, Host};

@@ -1,4 +1,6 @@
 //! What a spare follower saves in a steady load, and what it may cost when it is needed.
+//!
+//! Tier: prove.
 
 use crate::slow_disks::{run_on_clusters, wait_for_leader};
 use sched_core::Command;

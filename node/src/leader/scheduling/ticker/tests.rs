@@ -77,6 +77,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     state::read_counters_and_flags(&cluster.tables).unwrap().missed
 }
 
+// Tier: ci.
 #[test]
 fn occurrences_are_missed_after_an_outage_but_not_during_a_backlog() {
     let round = ITEMS_PER_COMMAND_MAX as u64;
