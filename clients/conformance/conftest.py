@@ -10,6 +10,8 @@ from fault_proxy import FaultProxy
 
 __all__ = ["clock", "cluster", "own_settings", "postgresql", "postgresql_server", "three"]
 
+pytest_plugins = ["tiers"]
+
 
 @pytest.fixture(params=LIBRARIES)
 def language(request: pytest.FixtureRequest) -> str:

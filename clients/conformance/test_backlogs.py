@@ -60,6 +60,7 @@ def test_each_cause_of_failures_has_a_problem_that_names_its_place(app: Applicat
     assert [sum(f"{app.name}.{job}" in text for text in problems) for job in ("flaky", "give_up")] == [1, 1]
 
 
+@pytest.mark.in_turns("language")
 def test_deployed_options_hold_for_waiting_and_retried_calls(app: Application) -> None:
     worker = app.start_worker(options={"mark": {"rate": "1/1h"}, "span": {"time_limit": "100ms"}})
     first, *waiting = enqueue_marks(app, 4)
@@ -94,6 +95,7 @@ def test_pause_holds_prefetched_and_later_calls_and_cancel_empties_the_job(app: 
 
 
 @pytest.mark.parametrize("prefetch", [0, 30])
+@pytest.mark.in_turns("prefetch")
 def test_backlog_does_not_hold_up_a_job_of_another_queue(app: Application, proxy: FaultProxy, prefetch: int) -> None:
     app.start_worker(proxy.address, prefetch=prefetch, options={"flaky": {"queue": f"{app.name}-urgent"}})
     app.hold("a")
@@ -106,6 +108,7 @@ def test_backlog_does_not_hold_up_a_job_of_another_queue(app: Application, proxy
     assert app.events().index("start urgent") <= 4
 
 
+@pytest.mark.in_turns("language")
 def test_rate_and_concurrency_count_for_each_group_key(app: Application) -> None:
     app.start_worker(slots=3, options={"mark": {"rate": "1/1h"}, "hold": {"concurrency": 1}})
     for job in ("mark", "hold"):

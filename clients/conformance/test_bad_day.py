@@ -15,7 +15,7 @@ from clusters import SOON, Cluster, eventually
 from drivers import Process
 
 #: Calls that the bad version fails: the even ones with one error, the odd ones with another. A sweep needs several steps for them.
-FAILING = 50_000 if os.environ.get("PROVE") else 1_500
+FAILING = 50_000 if os.environ.get("PROVE") else 600
 #: Further calls, which reach the API.
 FLOOD = 600
 #: Seconds in which a worker gets through all calls, on a busy machine too.

@@ -58,6 +58,7 @@ def call(address: str, method: str, path: str, body: Any = None) -> Any:
         return json.load(answer)
 
 
+@pytest.mark.tier("quick")
 def test_typescript_example_delivers_every_webhook(three: Cluster, tmp_path: Path) -> None:
     received: list[int] = []
 

@@ -92,6 +92,7 @@ def test_negative_delay_means_now(app: Application) -> None:
     assert app.client.result(app.client.enqueue("snooze", {"delay": -5}, delay=-5)) == [2, 1]
 
 
+@pytest.mark.in_turns("language")
 def test_unknown_job_waits_for_a_newer_worker(app: Application) -> None:
     app.start_worker()
     call = app.submit("from_next_release")
@@ -139,6 +140,7 @@ def test_handle_cancels_a_job_that_has_not_ended(app: Application) -> None:
     assert app.job("give_up")["failed"] == 1
 
 
+@pytest.mark.in_turns("language")
 def test_jobs_start_by_priority_and_then_by_due_time(app: Application) -> None:
     app.client.enqueue("mark", {"tag": "tomorrow"}, at=(datetime.now(UTC) + timedelta(days=1)).isoformat(), priority=100)
     last = app.client.enqueue("mark", {"tag": "low"}, at="2020-01-01T00:00:00Z", priority=-1)
@@ -151,6 +153,7 @@ def test_jobs_start_by_priority_and_then_by_due_time(app: Application) -> None:
     assert app.events() == ["start high", "start older", "start delayed", "start low"]
 
 
+@pytest.mark.in_turns("language")
 def test_key_keeps_the_first_call_of_one_job_until_it_ends(app: Application) -> None:
     first = app.client.enqueue("mark", {"tag": "first"}, key="42")
     assert app.client.enqueue("mark", {"tag": "second"}, key="42") == first
@@ -161,6 +164,7 @@ def test_key_keeps_the_first_call_of_one_job_until_it_ends(app: Application) -> 
     assert app.client.result(first) == "first"
 
 
+@pytest.mark.in_turns("language")
 def test_debounce_keeps_the_newest_arguments_and_delay(app: Application) -> None:
     app.start_worker()
     for hours in (1, 2):
@@ -183,6 +187,7 @@ def test_debounce_has_a_longest_wait_and_replaces_a_call_that_waits_for_its_next
     assert app.wait_for_end(wrong, "TERMINATED")["attempts"] == 1
 
 
+@pytest.mark.in_turns("language")
 def test_calls_during_a_run_get_one_successor(app: Application) -> None:
     app.start_worker(slots=2)
     first = app.client.enqueue("hold", {"tag": "a"}, key="k")
@@ -195,6 +200,7 @@ def test_calls_during_a_run_get_one_successor(app: Application) -> None:
     assert app.events() == ["start a", "start between", "start b"]
 
 
+@pytest.mark.in_turns("language")
 def test_rate_holds_in_every_window_over_all_workers(app: Application) -> None:
     for _ in range(2):
         app.start_worker(slots=2, prefetch=4)
@@ -241,6 +247,7 @@ def test_periodic_jobs_follow_a_deployment_when_the_last_old_worker_has_gone(app
     assert "-01-01T05:00" in after["changed"]["next_run"]
 
 
+@pytest.mark.in_turns("language")
 def test_restart_keeps_a_due_run_and_the_last_periodic_job_can_be_removed(app: Application) -> None:
     periodic = {"tick": {"every": "1s"}}
     worker = app.start_worker(periodic=periodic)
@@ -268,6 +275,7 @@ def test_only_listed_errors_are_retried_and_a_job_can_choose_the_delay(app: Appl
     assert (app.run(listed)["state"], app.run(listed)["attempts"]) == ("PENDING", 1)
 
 
+@pytest.mark.in_turns("language")
 def test_logs_say_when_the_output_of_one_attempt_is_gone(app: Application) -> None:
     def message(run: str, attempt: int) -> str:
         command = [str(BINARIES / "schedcli"), "--endpoint", app.cluster.endpoints, "logs", run, "--attempt", str(attempt)]

@@ -40,6 +40,7 @@ def submit_healthy(app: Application, count: int) -> list[str]:
 
 @pytest.mark.parametrize("prefetch", [0, 8])
 @pytest.mark.parametrize(("language", "kind", "reason"), CASES)
+@pytest.mark.in_turns("prefetch")
 def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(app: Application, kind: str, reason: str, prefetch: int) -> None:
     healthy = submit_healthy(app, 1)
     limit = "2s" if reason == LIMIT else "1m"
@@ -58,6 +59,7 @@ def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(app: Application
 
 
 @pytest.mark.parametrize("policy", [{}, {"group": "single:1"}])
+@pytest.mark.in_turns("policy")
 def test_next_try_does_not_start_beside_a_handler_that_ignores_its_stop(app: Application, policy: dict[str, str]) -> None:
     app.keep_worker(slots=3)
     policy = {name: app.name + value for name, value in policy.items()}
@@ -85,6 +87,7 @@ def open_bad_log(fault: str, request: pytest.FixtureRequest) -> int:
 
 
 @pytest.mark.parametrize("fault", ["closed", "stalled", "full"])
+@pytest.mark.in_turns("fault")
 def test_bad_log_fails_no_job_and_hides_no_output(app: Application, fault: str, request: pytest.FixtureRequest) -> None:
     log = open_bad_log(fault, request)
     app.start_worker(slots=2, stdout=log, stderr=log)

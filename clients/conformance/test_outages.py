@@ -1,5 +1,6 @@
 """The bad day: outages of the cluster, killed workers, and queues that stand still."""
 
+import os
 import signal
 import subprocess
 import time
@@ -15,8 +16,11 @@ from fault_proxy import Fault, FaultProxy
 
 #: The leader looks for problems this often.
 PROBLEM_ROUND_SECONDS = 5
+#: Longer than a lease and the deadline of a call, and in a proof longer than every other timer of the libraries.
+OUTAGE_SECONDS = 60 if os.environ.get("PROVE") else 15
 
 
+@pytest.mark.in_turns("language")
 def test_calls_and_one_time_tasks_run_however_late_they_are(clock: ShiftedClock, app: Application, three: Cluster) -> None:
     def submit(**fields: object) -> str:
         return f"{three.api('POST', '/tasks', {'schedule': {'in': '10m'}, **fields})['id']}:1"
@@ -47,6 +51,7 @@ def test_calls_and_one_time_tasks_run_however_late_they_are(clock: ShiftedClock,
     eventually("the missed one-time task waits for a worker", lambda: app.run(missed)["state"] == "PENDING")
 
 
+@pytest.mark.in_turns("language")
 def test_call_that_came_due_before_a_restore_runs(language: str, clock: ShiftedClock, tmp_path: Path) -> None:
     with ExitStack() as stack:
         stack.callback((old := Cluster(tmp_path, 1)).stop)
@@ -64,7 +69,8 @@ def test_call_that_came_due_before_a_restore_runs(language: str, clock: ShiftedC
 
 
 @pytest.mark.parametrize("fault", ["all killed", "quorum frozen"])
-def test_jobs_outlast_a_minute_without_the_cluster_and_enqueue_fails_at_once(app: Application, three: Cluster, fault: str) -> None:
+@pytest.mark.in_turns("fault")
+def test_jobs_outlast_an_outage_of_the_cluster_and_enqueue_fails_at_once(app: Application, three: Cluster, fault: str) -> None:
     app.start_worker(slots=3)
     waiter = app.start_client()
     calls = {tag: waiter.enqueue("hold", {"tag": tag}) for tag in ("short", "long")}
@@ -72,7 +78,7 @@ def test_jobs_outlast_a_minute_without_the_cluster_and_enqueue_fails_at_once(app
     eventually("they start", lambda: len(app.events()) == 3)
     waiter.send("result", id=calls["short"], timeout=600)
     frozen = [three.nodes[(three.leader() + step) % 3] for step in (0, 1)]
-    until = time.monotonic() + 60
+    until = time.monotonic() + OUTAGE_SECONDS
     three.stop() if fault == "all killed" else [node.process.send_signal(signal.SIGSTOP) for node in frozen]
 
     with pytest.raises(DriverError, match="within 10"):
@@ -137,6 +143,7 @@ def test_callers_of_one_client_share_a_budget_of_retries(app: Application, proxy
     assert sum(request.body is not None for request in proxy.requests) < 150
 
 
+@pytest.mark.in_turns("language")
 def test_each_job_that_stands_still_has_one_problem_that_names_the_cause(language: str, clock: ShiftedClock, tmp_path: Path) -> None:
     def problems() -> list[str]:
         return sorted(problem["text"] for problem in node.api("GET", "/status")["problems"] if problem["kind"] == "waiting")

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import pytest
 from clusters import REPOSITORY, SOON, Cluster, eventually
 from drivers import Process
 from fault_proxy import Fault, FaultProxy
@@ -26,6 +27,7 @@ def place_order(address: str, number: int) -> float:
     return time.monotonic() - began
 
 
+@pytest.mark.tier("prove")
 def test_shop_gives_each_committed_order_one_job_whatever_dies(three: Cluster, postgresql: Any, tmp_path: Path) -> None:
     folder, env = REPOSITORY / "examples/django", cluster_env(three) | {"DATA": str(tmp_path), "DJANGO_SETTINGS_MODULE": "settings"}
     worker, numbers, slowest = [*python_worker("sched_client.django:app"), "--prefetch=32"], iter(range(1000)), {}

@@ -157,6 +157,7 @@ def test_killed_worker_repeats_only_the_steps_that_were_running(app: Application
             assert (call.result(), call.effects()) == (["a", "b"], ["a", "b", "b"])
 
 
+@pytest.mark.in_turns("language")
 def test_new_leader_after_each_step_changes_nothing(app: Application, three: Cluster) -> None:
     app.update("steps", lease="1m")
     app.start_worker()
@@ -324,6 +325,7 @@ def test_changed_steps_get_their_own_values_or_fail_until_the_code_is_mended(app
         assert (call.result(), call.effects()) == (["a", "b", [[]]], ["a", "b"])
 
 
+@pytest.mark.in_turns("language")
 def test_retry_repeats_only_the_failed_steps_and_subtasks(app: Application) -> None:
     app.start_worker()
     parts = gather([A], [B, GIVE_UP_ONCE])
@@ -344,6 +346,7 @@ def test_retry_repeats_only_the_failed_steps_and_subtasks(app: Application) -> N
     timed_out.step("brief", "open")
 
 
+@pytest.mark.in_turns("language")
 def test_status_counts_only_the_calls_that_still_count_as_failed(app: Application) -> None:
     app.start_worker()
     calls = [Call(app, tag, GIVE_UP_ONCE) for tag in "abc"]
@@ -369,6 +372,7 @@ def test_failed_subtask_reaches_on_failure_like_any_call(app: Application) -> No
     assert "parts" in failure and "boom" in failure
 
 
+@pytest.mark.in_turns("language")
 def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gather(app: Application) -> None:
     app.start_worker()
     cancelled, failed, finished, bereft = calls = [
@@ -391,6 +395,7 @@ def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gat
     assert "parts" in bereft.failure()["reason"] and finished.result() == ["b"] and app.events().count("attempt cancelled") == 1
 
 
+@pytest.mark.in_turns("language")
 def test_steps_close_during_a_pause_and_outlast_their_subtasks(app: Application) -> None:
     app.update("steps", keep_finished=1)
     app.start_worker()
@@ -424,6 +429,7 @@ def test_at_most_once_run_continues_after_sigterm(app: Application, proxy: Fault
     assert (call.result(), call.effects()) == (["a", "b"], ["a", "b"])
 
 
+@pytest.mark.in_turns("language")
 def test_shutdown_holds_an_answered_run_back_and_a_dequeue_ends_a_suspended_one(app: Application, three: Cluster) -> None:
     app.start_worker()
     answered, dequeued = calls = [Call(app, tag, WAIT, A) for tag in ("answered", "dequeued")]
@@ -439,6 +445,7 @@ def test_shutdown_holds_an_answered_run_back_and_a_dequeue_ends_a_suspended_one(
     assert (app.wait_for_end(dequeued.id, "TERMINATED")["attempts"], dequeued.effects()) == (1, [])
 
 
+@pytest.mark.in_turns("language")
 def test_restore_keeps_earlier_steps_and_repeats_later_ones(app: Application, three: Cluster, request: pytest.FixtureRequest) -> None:
     worker, call, backup = app.start_worker(), Call(app, "x", A, WAIT, B), app.folder / "backup"
     call.wait_for_suspension()

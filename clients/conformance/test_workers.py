@@ -11,6 +11,7 @@ from fault_proxy import Fault, FaultProxy
 pytestmark = pytest.mark.parametrize("language", [*LIBRARIES, "shell"])
 
 
+@pytest.mark.tier("quick")
 def test_payloads_results_and_failures_arrive(app: Application) -> None:
     app.start_worker()
     for value in ({"text": 'é 😀 "\\\n$HOME', "list": [1, -2.5, None, {}]}, None, False, "17", "x" * 16_000):

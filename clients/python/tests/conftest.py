@@ -7,6 +7,8 @@ from databases import postgresql, postgresql_server  # noqa: F401
 
 from sched_client import Client
 
+pytest_plugins = ["tiers"]
+
 
 @pytest.fixture(scope="module")
 def client(cluster: Cluster) -> Iterator[Client]:  # noqa: F811

@@ -222,6 +222,7 @@ def test_a_periodic_task_has_the_zone_of_the_settings_and_results(client: Client
     assert ended(tasks.nightly.get_result(client.run_task(stored.id))).return_value == "done"
 
 
+@pytest.mark.tier("ci")
 def test_a_lost_run_is_failed() -> None:
     with testing.node() as client, testing.worker("sched_client.django:app"):
         result = ended(tasks.kill_worker.enqueue())

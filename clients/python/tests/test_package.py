@@ -27,7 +27,10 @@ def run(*command: object, cwd: Path = PACKAGE, env: dict[str, str] | None = None
     return done.stdout
 
 
-@pytest.mark.parametrize(("version", "form"), [("oldest", "sdist"), ("newest", "wheel")])
+@pytest.mark.parametrize(
+    ("version", "form"),
+    [pytest.param("oldest", "sdist", marks=pytest.mark.tier("ci")), pytest.param("newest", "wheel", marks=pytest.mark.tier("prove"))],
+)
 def test_the_first_job_runs_from_an_empty_folder_without_a_compiler(tmp_path: Path, version: str, form: str) -> None:
     run(sys.executable, "-m", "build", "--no-isolation", f"--{form}", "--outdir", tmp_path / "dist")
     run((TOOLS / f"python/wheels/{version}/python").resolve(), "-m", "venv", tmp_path / "venv")
@@ -100,6 +103,7 @@ def test_the_table_for_users_of_celery_runs(client: Client, tmp_path: Path, monk
     assert len(examples) > 20
 
 
+@pytest.mark.tier("ci")
 def test_the_backend_also_passes_its_tests_with_django_lts() -> None:
     env = os.environ | {"PYTHONPATH": f"{sys.prefix}/lts"}
     assert run(sys.executable, "-m", "django", "--version", env=env).startswith("5.2.")
@@ -112,6 +116,7 @@ def test_the_session_of_indico_works_as_printed(client: Client) -> None:
     assert doctest.testmod(tasks).failed == 0
 
 
+@pytest.mark.tier("ci")
 def test_mypy_accepts_the_package_and_finds_wrong_calls() -> None:
     run(
         sys.executable, "-m", "mypy", "--strict", "--python-version=3.12", "--cache-dir", os.devnull, "sched_client", "tests/typed_calls.py"

@@ -271,6 +271,7 @@ def test_output_has_the_reason_of_a_stop_and_each_traceback_once(client: Client,
     assert (logged.output_tail.count("Traceback"), "Stopped: exceeded its time limit" in slow.output_tail) == (1, True)
 
 
+@pytest.mark.tier("ci")
 def test_a_relay_alone_sends_what_an_async_session_has_committed(client: Client, postgresql: object, tmp_path: Path) -> None:
     outbox = "outbox = Outbox(app, engine := sql.create_engine('postgresql://'), sql.MetaData())"
     write_jobs(tmp_path, "import sqlalchemy as sql", "from sched_client.outbox import Outbox", outbox)

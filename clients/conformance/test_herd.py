@@ -12,6 +12,8 @@ import pytest
 from clusters import Cluster, eventually
 from drivers import Application, Process
 
+pytestmark = pytest.mark.tier("prove")
+
 WORKERS = {"typescript": 80, "python": 20}
 #: Processes with callers, callers in each of them, and calls of each caller. Each caller has a client of its own.
 CROWDS, CALLERS, CALLS = ["typescript", "python"] * 2, 125, 6
