@@ -4,7 +4,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .ONESHELL:
 .DEFAULT_GOAL := help
-.PHONY: help setup build demo test prove lint verify fix golden sim fuzz bench bench-peers chaos soak mixed package image smoke book
+.PHONY: help setup build dev demo test prove lint fix golden sim fuzz bench bench-peers chaos soak mixed package image smoke book
 
 # The set-up creates this folder if the machine's Node.js is missing or too old.
 export PATH := $(CURDIR)/.tools/node/bin:$(PATH)
@@ -29,23 +29,24 @@ build: setup ## compile schednode, schedworker and schedcli; the first build tak
 demo: build ## run three nodes and real tasks on this machine, and kill the leader; KEEP=1 keeps the nodes running
 	@scripts/demo.sh
 
-test: build ## run the tests, in minutes; ALL=1 adds the thorough ones, as in CI
-	@scripts/test.sh
+dev: ## for contributors: from now on, compile incrementally
+	@scripts/setup.sh dev
+	scripts/build.sh
 
-prove: setup ## run the long tests, for hours; random ones share MINUTES=40; ONLY="systemd faults" selects some; most need root
-	@scripts/setup.sh test prove
-	scripts/prove.sh
+test: ## run the quick tests; ALL=1 adds those of CI; ONLY=core selects folders, files or names
+	@scripts/test.sh $(if $(ALL),--tier=ci) $(if $(TURN),--turn=$(TURN)) -- $(ONLY)
 
-lint: build ## check formatting, clippy, dependencies, advisories and documentation; changes nothing
-	@scripts/setup.sh lint
+prove: ## run the long proofs that have not passed yet; STATUS=1 lists them; ONLY=model selects; most need root
+	@scripts/prove.sh $(if $(STATUS),--status) $(if $(SEED),--seed=$(SEED)) -- $(ONLY)
+
+lint: ## check formatting, clippy, documentation, dependencies and advisories; changes nothing
+	@scripts/setup.sh build lint
 	scripts/lint.sh
-
-verify: export ALL = 1
-verify: lint test ## run lint and all tests, before a push
 
 fix: setup ## apply formatting and clippy's suggestions
 	@cargo fmt --all
 	-@.tools/python/bin/python -m ruff format --quiet --no-cache --config clients/ruff.toml clients/python examples/django examples/fastapi
+	-@.tools/python/bin/python -m ruff format --quiet --no-cache scripts/runner
 	cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 
 golden: build ## rewrite the expected output of golden tests; review the diff
@@ -57,7 +58,7 @@ golden: build ## rewrite the expected output of golden tests; review the diff
 sim: setup ## run the simulation: SEEDS=N seeds, beginning with SEED=S; LOG=1 prints the events
 	@SIM_SEED=$${SEED:-1} SIM_SEEDS=$${SEEDS:-1} $${LOG:+env SIM_LOG=1} cargo test --locked --profile prove --workspace --test simulation -- --exact invariants_hold_for_all_seeds --nocapture
 
-fuzz: build ## fuzz one parser: TARGET=rule SECONDS=60
+fuzz: ## fuzz one parser: TARGET=rule SECONDS=60
 	@scripts/fuzz.sh "$(TARGET)" "$(or $(SECONDS),60)"
 
 bench: setup ## measure the release build: docs/explanation/benchmarks.md; AGAINST=DIR compares it with another checkout

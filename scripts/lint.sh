@@ -1,66 +1,105 @@
 #!/usr/bin/env bash
-# Runs all static checks. Changes nothing, and continues after a failure, so that one run shows all problems.
+# Runs static checks. Changes nothing, and continues after a failure, so that one run shows all
+# problems.
+#
+#   scripts/lint.sh [STAGE…]   style, clippy, rustdoc or dependencies; the default is all of them
+#   ADVISORIES=FILE            an archive of RustSec's advisories, in place of today's from its
+#                              repository
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 
-# RustSec's advisories from a fixed archive, so that the result does not depend on the machine or the day.
-ADVISORIES=${ADVISORIES:-../shared/advisory-db.tar.gz}
 ADVISORIES_GIT=${ADVISORIES_GIT:-https://github.com/RustSec/advisory-db.git}
 failed=()
 
-stage() {
-    local name=$1 start=$SECONDS; shift
-    if "$@"; then printf 'lint: %-8s ok, %d s\n' "$name" $((SECONDS - start))
-    else printf 'lint: %-8s FAILED, %d s\n' "$name" $((SECONDS - start)); failed+=("$name"); fi
-}
-
-advisories() {
-    if [ ! -f "$ADVISORIES" ]; then
-        fetched_advisories
-        return
-    fi
-    local db
-    db=$(mktemp -d)
-    tar -xzf "$ADVISORIES" -C "$db" && .tools/bin/cargo-audit audit --no-fetch --stale --deny warnings --db "$db"
-    local status=$?
-    rm -rf "$db"
-    return $status
-}
-
-# Without the archive, fetches today's advisories. Only a machine that is not CI may do without them.
-fetched_advisories() {
-    local db=.tools/advisory-db
-    rm -rf $db
-    if timeout 120 git clone --quiet --depth 1 "$ADVISORIES_GIT" $db; then
-        .tools/bin/cargo-audit audit --no-fetch --stale --deny warnings --db $db
-    else
-        echo "lint: advisories not checked: $ADVISORIES is missing, and $ADVISORIES_GIT cannot be fetched" >&2
-        [ -z "${CI:-}" ]
-    fi
+check() {
+    local name=$1 start=$SECONDS verdict=ok; shift
+    "$@" || { verdict=FAILED; failed+=("$name"); }
+    printf 'lint: %-10s %s, %d s\n' "$name" $verdict $((SECONDS - start))
 }
 
 scripts_parse() {
     local file
-    for file in scripts/*.sh deploy/*.sh tests/*.sh tests/*/*.sh deploy/*/*.sh findings/*.sh .ci/run; do bash -n "$file" || return 1; done
+    for file in scripts/*.sh deploy/*.sh tests/*.sh tests/*/*.sh deploy/*/*.sh findings/*.sh .ci/run; do
+        bash -n "$file" || return 1
+    done
+}
+
+ruff() {
+    .tools/python/bin/python -m ruff check --quiet --no-cache "$@" &&
+        .tools/python/bin/python -m ruff format --check --quiet --no-cache "$@"
 }
 
 python_style() {
-    local flags=(--quiet --no-cache --config clients/ruff.toml clients/python clients/conformance examples/django examples/fastapi)
-    .tools/python/bin/python -m ruff check "${flags[@]}" && .tools/python/bin/python -m ruff format --check "${flags[@]}"
+    ruff --config clients/ruff.toml clients/python clients/conformance examples/django examples/fastapi &&
+        ruff scripts/runner
 }
 
-documentation() { RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --no-deps; }
+# Compiles every program and test with clippy in place of rustc. `cargo clippy` would check all
+# dependencies once more, and leave nothing that the tests can run.
+compile_with_clippy() {
+    local flags=(--quiet --locked --workspace)
+    local -x RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/clippy-rustc.sh
+    cargo test "${flags[@]}" --no-run --lib --bin schedcli --test '*' --bench '*' &&
+        cargo build "${flags[@]}" --bins --examples
+}
 
-stage scripts scripts_parse
-stage python python_style
-stage prettier npm run --silent --prefix clients/typescript lint -- --log-level warn
-stage fmt cargo fmt --all --check
-stage clippy cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
-# `--all-targets` leaves out tests that `cargo test` does not run by default.
-stage proofs cargo clippy --quiet --locked --workspace --test '*' -- -D warnings
-stage doc documentation
-stage deny .tools/bin/cargo-deny --log-level warn check bans licenses sources
-stage audit advisories
+# A flag that denies warnings would compile everything again. But cargo repeats the warnings of a
+# crate that is up to date, so the second call prints nothing only if there are none.
+clippy() {
+    compile_with_clippy && [ -z "$(compile_with_clippy 2>&1)" ]
+}
+
+rustdoc() {
+    RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --no-deps
+}
+
+# Unchecked advisories fail only a proof.
+advisories() {
+    local db status=0
+    db=$(mktemp -d)
+    if [ -n "${ADVISORIES:-}" ]; then
+        tar -xzf "$ADVISORIES" -C "$db" && audit "$db" || status=1
+    elif timeout 120 git clone --quiet --depth 1 "$ADVISORIES_GIT" "$db" 2>/dev/null; then
+        audit "$db" || status=1
+    else
+        status=2
+    fi
+    rm -rf "$db"
+    return $status
+}
+
+audit() { .tools/bin/cargo-audit audit --quiet --no-fetch --stale --deny warnings --db "$1"; }
+
+check_advisories() {
+    advisories
+    case $? in
+        0) echo "lint: advisories ok" ;;
+        1) echo "lint: advisories FAILED"; failed+=(advisories) ;;
+        *)
+            echo "lint: advisories UNCHECKED: $ADVISORIES_GIT cannot be fetched; ADVISORIES=FILE names an archive"
+            [ -z "${PROVE:-}" ] || failed+=(advisories)
+            ;;
+    esac
+}
+
+[ $# -gt 0 ] || set -- style clippy rustdoc dependencies
+for stage in "$@"; do
+    case $stage in
+        style)
+            check scripts scripts_parse
+            check python python_style
+            check prettier npm run --silent --prefix clients/typescript lint -- --log-level warn
+            check rustfmt cargo fmt --all --check
+            ;;
+        clippy) check clippy clippy ;;
+        rustdoc) check rustdoc rustdoc ;;
+        dependencies)
+            check licenses .tools/bin/cargo-deny --log-level warn check bans licenses sources
+            check_advisories
+            ;;
+        *) echo "lint: unknown stage '$stage': expected style, clippy, rustdoc or dependencies" >&2; exit 2 ;;
+    esac
+done
 
 if [ ${#failed[@]} -gt 0 ]; then
     echo "lint: ${failed[*]} failed; 'make fix' corrects formatting and applies clippy's suggestions" >&2

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Runs `make demo` and `make test` on the last commit, in new systems that have nothing but Rust, git and make, as README promises.
-# Needs root and debootstrap. Each system compiles everything, which takes about 20 minutes on two cores.
+# Needs root and debootstrap. Each system compiles everything, which takes about 15 minutes on two cores.
 #
 #   tests/fresh.sh [RELEASE/USER…]    only these systems, such as `trixie/root`; a user other than root gets sudo
+#   PACKAGES=…                        folder of `make package`: only runs the set-up, installs the Debian package, and starts a task
 #   SYSTEMS=…                         folder that keeps the systems; a second run there only compiles what has changed
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -41,8 +42,20 @@ create() {
 
 check() {
     [ -d "$root" ] || create || return
-    git bundle create --quiet "$root/opt/sched.bundle" HEAD &&
-        inside "$user" 'cd sched && git fetch /opt/sched.bundle && git checkout --quiet FETCH_HEAD && time make demo && time make test'
+    git bundle create --quiet "$root/opt/sched.bundle" HEAD || return
+    inside "$user" 'cd sched && git fetch /opt/sched.bundle && git checkout --quiet FETCH_HEAD' || return
+
+    if [ -z "${PACKAGES:-}" ]; then
+        inside "$user" 'cd sched && time make demo && time make test'
+    else
+        inside "$user" 'cd sched && scripts/setup.sh build client commands' && check_package
+    fi
+}
+
+check_package() {
+    cp "$PACKAGES"/sched_*.deb "$root/opt/sched.deb" &&
+        inside root 'apt-get install -y /opt/sched.deb' &&
+        inside "$user" 'schednode dev >dev.log 2>&1 & schedcli --deadline 30s enqueue --wait -- true'
 }
 
 if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then

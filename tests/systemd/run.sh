@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests the Debian package under a real systemd, on a new machine for each daemon. Needs root. docs/contributing/proof.md lists the tests.
 #
-#   tests/systemd/run.sh [TEST…]    only the tests with these names, such as `restart` or `schedworker/shutdown`
+#   tests/systemd/run.sh [TEST…]    only the tests with these names, such as `restart`, `schedworker` or `schedworker/shutdown`
 #   TARGET_DIR=…                    folder of the programs (default: target/debug)
 #   PACKAGES=…                      folder that keeps the packages; those that it already has are not built again
 set -euo pipefail
@@ -31,7 +31,15 @@ clean_up() {
     exit $status
 }
 
-is_wanted() { [[ ${#wanted[@]} = 0 || " ${wanted[*]} " == *" $1 "* || " ${wanted[*]} " == *" ${1#*/} "* ]]; }
+# Whether the arguments name a test, its daemon, or its name without the daemon.
+is_wanted() {
+    local name
+    [ ${#wanted[@]} != 0 ] || return 0
+    for name in "$1" "${1%/*}" "${1#*/}"; do
+        [[ " ${wanted[*]} " != *" $name "* ]] || return 0
+    done
+    return 1
+}
 
 # Runs a command as the test with this name. Shows its output only after a failure.
 check() {

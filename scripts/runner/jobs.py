@@ -1,0 +1,159 @@
+"""Runs test processes side by side, and counts what they cost."""
+
+import os
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from .tiers import Placement, Tier
+
+CORES = len(os.sched_getaffinity(0))
+#: Bounds for the slots in use. The maximum holds even if all tests wait, because a
+#: Raft leader that is starved of processor time loses its leadership.
+SLOTS_MIN = 2 * CORES
+SLOTS_MAX = 4 * CORES
+#: One more job starts if a third of a processor was idle during this time.
+LOAD_SAMPLE_SECONDS = 0.5
+#: Time between SIGTERM and SIGKILL for a job that has exceeded its limit.
+GRACE_SECONDS = 10
+POLL_SECONDS = 0.01
+
+
+@dataclass(frozen=True)
+class TestResult:
+    """How one test has ended."""
+
+    name: str
+    has_passed: bool
+    #: Unknown if the framework runs many tests in one process and does not say.
+    processor_seconds: float | None = None
+    tier: Tier = Tier.QUICK
+
+
+@dataclass
+class Job:
+    """A process that runs one test, or the tests of one framework."""
+
+    suite: str
+    name: str
+    command: list[str]
+    folder: Path
+    placement: Placement = Placement()
+    seconds_max: float | None = None
+    #: How many tests it runs at a time.
+    slots: int = 1
+    #: Returns its tests, given its output. None if the job is a single test.
+    read_results: Callable[[str], list[TestResult]] | None = None
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """A job that has ended."""
+
+    job: Job
+    exit_code: int
+    output: str
+    processor_seconds: float
+
+    def results(self) -> list[TestResult]:
+        """Returns its tests. At least one has failed if the process has failed."""
+        has_passed = self.exit_code == 0
+        if self.job.read_results is None:
+            tier = self.job.placement.tier
+            return [TestResult(self.job.name, has_passed, self.processor_seconds, tier)]
+
+        results = self.job.read_results(self.output)
+        if not has_passed and all(result.has_passed for result in results):
+            results.append(TestResult(self.job.name, has_passed=False))
+        return results
+
+
+class _RunningJob:
+    def __init__(self, job: Job) -> None:
+        command = job.command
+        if job.seconds_max is not None:
+            limit = [f"--kill-after={GRACE_SECONDS}", str(job.seconds_max)]
+            command = ["timeout", "--verbose", "--foreground", *limit, *command]
+
+        self.job = job
+        self.output = tempfile.TemporaryFile()
+        self.process = subprocess.Popen(
+            command,
+            cwd=job.folder,
+            stdin=subprocess.DEVNULL,
+            stdout=self.output,
+            stderr=self.output,
+        )
+
+    def poll(self) -> Outcome | None:
+        """Returns the outcome if the process has ended."""
+        pid, status, usage = os.wait4(self.process.pid, os.WNOHANG)
+        if not pid:
+            return None
+        self.process.returncode = os.waitstatus_to_exitcode(status)
+
+        with self.output:
+            self.output.seek(0)
+            output = self.output.read().decode(errors="replace")
+        return Outcome(
+            job=self.job,
+            exit_code=self.process.returncode,
+            output=output,
+            processor_seconds=usage.ru_utime + usage.ru_stime,
+        )
+
+
+class _LoadMeter:
+    def __init__(self) -> None:
+        self._sampled_at = time.monotonic()
+        self._idle_seconds = self._read_idle_seconds()
+
+    @staticmethod
+    def _read_idle_seconds() -> float:
+        return float(Path("/proc/uptime").read_text().split()[1])
+
+    def was_idle(self) -> bool:
+        """Whether a sample has just ended in which the machine had time to spare."""
+        if time.monotonic() < self._sampled_at + LOAD_SAMPLE_SECONDS:
+            return False
+
+        before = self._idle_seconds
+        self._sampled_at = time.monotonic()
+        self._idle_seconds = self._read_idle_seconds()
+        return self._idle_seconds - before > LOAD_SAMPLE_SECONDS / 3
+
+
+def run_jobs(jobs: list[Job], *, alone: bool = False) -> Iterator[Outcome]:
+    """Starts the jobs in their order, and yields their outcomes as they end.
+
+    More jobs start whenever a processor is idle. With `alone`, one runs at a time.
+    """
+    waiting = list(reversed(jobs))
+    running: list[_RunningJob] = []
+    load = _LoadMeter()
+
+    try:
+        while waiting or running:
+            slots_used = sum(one.job.slots for one in running)
+            slots = 1 if alone else SLOTS_MIN
+            if load.was_idle() and not alone:
+                slots = min(max(slots_used + 1, SLOTS_MIN), SLOTS_MAX)
+
+            while waiting and slots_used < slots:
+                job = waiting.pop()
+                running.append(_RunningJob(job))
+                slots_used += job.slots
+
+            time.sleep(POLL_SECONDS)
+            for one in list(running):
+                if outcome := one.poll():
+                    running.remove(one)
+                    yield outcome
+    finally:
+        for one in running:
+            one.process.terminate()
+        for one in running:
+            one.process.wait()

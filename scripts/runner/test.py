@@ -1,0 +1,131 @@
+"""The program behind `make test`: installs, compiles and runs the selected tests."""
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from . import REPOSITORY, RunnerError, libraries, rust
+from .jobs import Job, run_jobs
+from .report import Report
+from .selection import Selection
+from .tiers import Tier
+
+COSTS_FILE = REPOSITORY / "target/test-times.txt"
+#: If this variable names a folder, the tests start the programs in it.
+PROGRAMS_VARIABLE = "SCHED_TEST_BINARIES"
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="runner.test", description=__doc__)
+    parser.add_argument("--tier", choices=list(map(str, Tier)), default="quick")
+    parser.add_argument("--profile", default="dev", help="profile of the Rust tests")
+    parser.add_argument("--turn", help="picks the combinations; default: the commit")
+    parser.add_argument("--alone", action="store_true", help="one test at a time")
+    parser.add_argument("--no-run", action="store_true", help="only compile")
+    parser.add_argument("only", nargs="*", help="files, folders or names of tests")
+    return parser.parse_args()
+
+
+def current_commit() -> str:
+    """Returns the short hash of HEAD, or 0 outside of a clone."""
+    command = ["git", "rev-parse", "--short=8", "HEAD"]
+    git = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True)
+    return git.stdout.strip() if git.returncode == 0 else "0"
+
+
+def start_setup(jobs: list[Job]) -> subprocess.Popen[bytes]:
+    """Begins to install what the jobs need."""
+    needs = {need for job in jobs for need in job.placement.needs}
+    command = ["scripts/setup.sh", *sorted(needs)] if needs else ["true"]
+    return subprocess.Popen(command, cwd=REPOSITORY)
+
+
+def wait_for_success(process: subprocess.Popen[bytes], what: str) -> None:
+    if process.wait() != 0:
+        raise RunnerError(f"{what} has failed")
+
+
+def prepare_jobs(
+    selection: Selection, arguments: argparse.Namespace, scratch: Path
+) -> list[Job]:
+    """Installs and compiles what the selected tests need, and returns their jobs."""
+    turn = arguments.turn or current_commit()
+    options = libraries.PytestOptions(turn, scratch, arguments.alone)
+    library_jobs = list(libraries.list_jobs(selection, options))
+    programs = [one for one in rust.find_programs() if one.may_have(selection)]
+
+    # Downloads mostly wait, so they run beside the compiler.
+    with start_setup(library_jobs) as setup:
+        needs_programs = any(job.placement.needs for job in library_jobs) or any(
+            program.starts_programs for program in programs
+        )
+        if needs_programs and PROGRAMS_VARIABLE not in os.environ:
+            build = subprocess.Popen(["scripts/build.sh", "--quiet"], cwd=REPOSITORY)
+            wait_for_success(build, "the build")
+        executables = rust.compile_programs(programs, arguments.profile)
+        wait_for_success(setup, "the set-up")
+
+    rust_jobs = []
+    for program in programs:
+        rust_jobs += rust.list_jobs(program, executables[program.root], selection)
+    rust_jobs += rust.list_doc_test_jobs(selection)
+    wait_for_success(start_setup(rust_jobs), "the set-up")
+
+    return order_jobs(rust_jobs, library_jobs)
+
+
+def order_jobs(rust_jobs: list[Job], library_jobs: list[Job]) -> list[Job]:
+    """Puts long jobs first, so that short ones fill the end of the run.
+
+    A job with several slots comes last. Beside it, the starts of other tests could take
+    half a minute.
+    """
+    jobs = library_jobs + sorted(
+        rust_jobs, key=lambda job: (not job.suite.startswith("tests/"), job.suite)
+    )
+    return sorted(jobs, key=lambda job: job.slots > 1)
+
+
+def run(arguments: argparse.Namespace, scratch: Path) -> bool:
+    """Returns whether all selected tests have passed."""
+    selection = Selection.from_words(Tier[arguments.tier.upper()], arguments.only)
+    is_proof = selection.tier == Tier.PROVE
+    if is_proof:
+        # Tests with random input then do more, and those with a delay check it.
+        os.environ["PROVE"] = "1"
+
+    print("test: compiling", flush=True)
+    jobs = prepare_jobs(selection, arguments, scratch)
+    if not jobs:
+        raise RunnerError(
+            f"no test of the tier {selection.tier} has one of these paths or names: "
+            f"{' '.join(arguments.only)}; ALL=1 adds the tests of CI"
+        )
+    if arguments.no_run:
+        return True
+
+    report = Report(jobs, shows_output=is_proof)
+    for outcome in run_jobs(jobs, alone=arguments.alone):
+        report.add(outcome)
+    if selection.is_whole_tier:
+        report.write_costs(COSTS_FILE)
+    return report.finish()
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    try:
+        with tempfile.TemporaryDirectory(prefix="sched-test.") as scratch:
+            return 0 if run(arguments, Path(scratch)) else 1
+    except RunnerError as error:
+        print(f"test: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main())
