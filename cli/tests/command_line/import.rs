@@ -53,6 +53,18 @@ async fn import_takes_the_local_zone_and_never_guesses() {
 }
 
 #[tokio::test]
+async fn zone_of_a_login_does_not_replace_a_copied_zone_file() {
+    let machine = tempfile::tempdir().expect("a folder");
+    std::fs::create_dir(machine.path().join("etc")).expect("writable");
+    std::fs::write(machine.path().join("etc/localtime"), "TZif").expect("writable");
+
+    let mut import = command("127.0.0.1:1", "import crontab --from debian");
+    import.env("TZ", "Asia/Tokyo").env("SCHED_IMPORT_ROOT", machine.path());
+
+    run_to_completion(import, b"").await.expect_failure(2, &["--tz: TZ is Asia/Tokyo, but this machine uses"]);
+}
+
+#[tokio::test]
 async fn plan_shows_user_command_and_both_permissions() {
     let crontab = b"# caf\xe9\n@daily root cronic a\n@hourly root cronic a\n";
     let parts = ["as root: cronic a", "--users root", "--allow-users root", "updates 2 tasks"];

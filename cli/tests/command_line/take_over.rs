@@ -233,6 +233,31 @@ async fn interrupted_take_over_is_completed_with_the_latest_pending_occurrence()
 }
 
 #[tokio::test]
+async fn interrupted_take_over_of_a_changed_job_updates_its_task() {
+    if !may_start_services() {
+        return;
+    }
+    let machine = Machine::start().await;
+    machine.take_over(TIMERS).await.expect_success();
+
+    // A deployment brings the timer back, and its job now differs from the task.
+    std::fs::remove_file(machine.path(DROP_IN)).expect("a file");
+    machine.write("state", "ActiveState=active\n");
+    run_ok(&machine.cluster, "update web1.clean --env SPEED=brisk").await;
+
+    // The timer stops, and the rollback cannot write the record.
+    machine.write("hook", &format!("echo ActiveState=inactive >state; mv {RECORD} saved; mkdir {RECORD}; exit 1"));
+    assert_eq!(machine.take_over(TIMERS).await.code, 1);
+    machine.write("hook", "");
+    std::fs::remove_dir(machine.path(RECORD)).expect("a folder");
+    std::fs::rename(machine.path("saved"), machine.path(RECORD)).expect("a file");
+
+    machine.take_over(TIMERS).await.expect_success();
+    let tasks = run_ok(&machine.cluster, "export").await;
+    assert!(!tasks.contains("brisk"), "{tasks}");
+}
+
+#[tokio::test]
 async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
     if !may_start_services() {
         return;

@@ -172,6 +172,13 @@ def test_a_lost_call_has_failed_and_a_cancel_does_not_dismiss_it() -> None:
         assert not node.received("Idempotency-Key")
 
 
+def test_the_wait_for_a_dequeued_task_lasts_until_its_run_has_ended() -> None:
+    with FakeNode() as node, Client(node.address, token=token(7)) as client:
+        task = {"id": 1, "state": "TERMINATED", "runs_created": 3}
+        node.answers = [task, {"run": "1:3", "state": "RUNNING"}, {"run": "1:3", "state": "FINISHED"}]
+        assert client.wait(1).state == "FINISHED"
+
+
 def test_errors_name_the_variables_that_chose_the_nodes_and_the_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCHED_ENDPOINT", "127.0.0.1:1")
     monkeypatch.setenv("SCHED_NAMESPACE", "shop")

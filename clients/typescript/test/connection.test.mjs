@@ -8,6 +8,8 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { App, Untrusted } from "sched-client";
 import { fingerprintOf, parseCertificates } from "../dist/cluster/credentials.js";
+import { Transport } from "../dist/cluster/transport.js";
+import { now } from "../dist/duration.js";
 import { CLUSTER, REPOSITORY, setEnv, temporaryFolder, token } from "./support.mjs";
 
 /** A node's key and certificates: `node` of CLUSTER, `successor` of a key that has replaced it, `company` of an expired authority. */
@@ -95,6 +97,21 @@ test("the calls of a burst share sockets, instead of opening one each", async (t
   const app = connect([server], { deadline: "2m" });
   await Promise.all(Array.from({ length: 128 }, () => app.request("GET", "/status")));
   assert.ok(new Set(server.calls.map(({ port }) => port)).size < 64);
+});
+
+test("a call whose deadline passes before it gets a socket is not sent", async (t) => {
+  const server = await startServer(t);
+  const transport = new Transport({ endpoints: server.address, token: token(7), deadlineMs: 60_000 });
+  const request = { method: "GET", path: "/status" };
+  await transport.send(request, 60_000);
+
+  // The call gets its socket only after this function has yielded.
+  const until = now() + 50;
+  const late = transport.send(request, 60_000, until);
+  while (now() < until);
+
+  await assert.rejects(late, /no socket became free in time/);
+  assert.equal(server.calls.length, 1);
 });
 
 test("a small call overtakes the large calls that wait for their turn", async (t) => {

@@ -181,6 +181,23 @@ fn damage_is_reported_or_repaired() {
     }
 }
 
+/// RocksDB can hang on a damaged MANIFEST, so the message must be that of our own check.
+#[test]
+fn a_damaged_manifest_is_found_before_rocksdb_reads_it() {
+    let tmp = temp_folder();
+    populate_folder(tmp.path());
+    let log = tmp.path().join("groups/0/log");
+    let manifest = log.join(fs::read_to_string(log.join("CURRENT")).unwrap().trim_end());
+
+    // The first byte belongs to the checksum of the first record.
+    let mut bytes = fs::read(&manifest).unwrap();
+    bytes[0] ^= 1;
+    fs::write(&manifest, bytes).unwrap();
+
+    let error = open(tmp.path()).err().unwrap();
+    assert!(error.to_string().contains("checksum mismatch in the record at byte 0"), "{error}");
+}
+
 #[test]
 fn a_lost_log_is_not_recreated() {
     let tmp = temp_folder();

@@ -347,6 +347,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn process_that_the_worker_kills_past_its_supervisor_keeps_the_reason() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut process, mut supervisor) = supervised(&dir).await;
+        process.give_order(SupervisorCommand::Kill(StopReason::Cancelled));
+        process.kill_directly();
+
+        // The supervisor has read no order, so it reports only the signal.
+        supervisor.write_all(b"ended 9\n").unwrap();
+        let ended = reap_after_hang_up(process, supervisor).await;
+
+        assert_eq!(ended.why, Some(StopReason::Cancelled), "{ended:?}");
+    }
+
+    #[tokio::test]
     async fn orders_are_sent_after_start_and_detach_sends_none() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;

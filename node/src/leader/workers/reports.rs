@@ -173,6 +173,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn report_is_a_repeat_only_within_its_session() {
+        let session = |index| SessionId(AttemptToken { index, position: 0 });
+        let (queue, mut queued) = new_queue();
+
+        for index in [1, 1, 2] {
+            queue.push(Report {
+                kind: ReportKind::Refused,
+                session: session(index),
+                link: Link::new().0,
+                run: RunId::new(sched_core::TaskId(7), 1),
+                token: AttemptToken::default(),
+                item: CommandWithOrigin::from_leader(sched_core::Command::AssignSubmitted { session: session(index) }),
+            });
+        }
+
+        let reports = std::iter::from_fn(|| queued.try_recv().ok());
+        let sessions: Vec<SessionId> = reports.map(|report| report.session).collect();
+        assert_eq!(sessions, [session(1), session(2)]);
+    }
+
+    #[test]
     fn temporarily_rejected_report_is_retryable() {
         let full = Rejection::overloaded("too many changes in one entry", 100);
         assert!(is_retryable(&ProposeError::Reject(full)));
