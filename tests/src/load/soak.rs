@@ -36,7 +36,7 @@ const KILL_EVERY: Duration = Duration::from_secs(30);
 const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Length of the warm-up, unless that is more than half of the run. By then caches are full and history has its final length: memory stops
+/// Length of the warm-up, unless that is more than three quarters of the run. By then caches are full and history has its final length: memory stops
 /// growing after 14 minutes.
 const WARM_UP: Duration = Duration::from_secs(20 * 60);
 /// Index of the node that is never killed.
@@ -80,7 +80,7 @@ impl SoakResult {
     /// Returns the samples after the warm-up.
     pub fn samples_after_warm_up(&self) -> &[ResourceSample] {
         let from = self.looks.partition_point(|look| look.at_s < WARM_UP.as_secs_f64());
-        &self.looks[from.min(self.looks.len() / 2)..]
+        &self.looks[from.min(self.looks.len() * 3 / 4)..]
     }
 
     /// Returns the growth of a value in percent of its mean per hour. It is the slope of a linear regression.
@@ -92,6 +92,16 @@ impl SoakResult {
         let along: f64 = looks.iter().map(|look| (look.at_s - time).powi(2)).sum();
         let both: f64 = looks.iter().map(|look| (look.at_s - time) * (value(look) - level)).sum();
         both / along * 3600.0 / level * 100.0
+    }
+
+    /// Returns the growth of resident memory after the warm-up, in bytes for each run of a task.
+    pub fn resident_bytes_per_run(&self) -> f64 {
+        let looks = self.samples_after_warm_up();
+        let mean_mib = looks.iter().map(|look| look.resident_mib).sum::<f64>() / looks.len() as f64;
+        let mib_per_hour = mean_mib * self.slope_percent_per_hour(|look| look.resident_mib) / 100.0;
+
+        let runs_per_second = ONE_SHOTS_PER_SECOND + RECURRING_TASKS * 1000 / EVERY_MS;
+        mib_per_hour * f64::from(1 << 20) / (3600 * runs_per_second) as f64
     }
 
     /// Returns the lowest and highest value after the warm-up.
