@@ -11,10 +11,10 @@
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 use std::ffi::OsString;
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// The parent of all relay folders. Only root can create files on the way to it.
@@ -32,6 +32,9 @@ const CLIENT_PROGRAM: &str = "schedcli";
 const PASS_BITS: u32 = 0o011;
 /// Mode of a folder that all users can traverse, and only its owner can list.
 const PASSABLE_MODE: u32 = 0o711;
+/// Mode of a program that all users can run, and only its owner can change.
+const PROGRAM_MODE: u32 = 0o755;
+const SEED_BYTES_MAX: usize = 64;
 /// Levels of folders that the worker creates below [`FILES_FOLDER`], as in `namespaces/shop`.
 const OWN_LEVELS: u32 = 2;
 
@@ -88,9 +91,11 @@ impl CommandPaths {
             create_passable_folder(&paths.files)?;
         }
         if let Some(programs) = closed_programs {
+            // A full disk must not take their files away from the commands that still run.
             let folder = relay.join(PROGRAMS_FOLDER);
-            create_passable_folder(&folder)?;
-            install_program(&programs.join(CLIENT_PROGRAM), &folder.join(CLIENT_PROGRAM))?;
+            if let Err(error) = install_client(programs, &folder) {
+                tracing::warn!(%error, folder = %folder.display(), "schedcli not installed; commands may lack steps");
+            }
             paths.programs = Some(folder);
         }
         Ok(paths)
@@ -129,8 +134,9 @@ fn create_passable_folder(folder: &Path) -> io::Result<()> {
 
 /// Returns the path of a worker's relay folder, or `None` if the worker has never needed one.
 fn find_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<Option<PathBuf>> {
-    match fs::read(worker_dir.join(SEED_FILE)) {
-        Ok(seed) => Ok(Some(relay_path(relay_root, worker_dir, &seed))),
+    // Any user may have put a pipe or a link at the path of a deleted data folder. This call refuses both.
+    match sched_supervisor::read_result(&worker_dir.join(SEED_FILE), false, SEED_BYTES_MAX) {
+        Ok((_, seed)) => Ok(Some(relay_path(relay_root, worker_dir, &seed))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -165,17 +171,22 @@ fn create_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<PathBuf> {
     Ok(relay)
 }
 
-/// Puts a program at `target`, for all users. A command that starts it meanwhile gets the old
-/// version or the new one.
-fn install_program(source: &Path, target: &Path) -> io::Result<()> {
+/// Puts `schedcli` into another folder, for all users. A command that starts it meanwhile gets the
+/// old version or the new one.
+fn install_client(from: &Path, to: &Path) -> io::Result<()> {
+    create_passable_folder(to)?;
+    let source = from.join(CLIENT_PROGRAM).canonicalize()?;
+    let target = to.join(CLIENT_PROGRAM);
     let draft = target.with_extension("new");
     let _ = fs::remove_file(&draft);
 
-    // A link costs no space, but shares its owner and mode with the source.
-    let is_linked = is_passable(source)? && fs::hard_link(source.canonicalize()?, &draft).is_ok();
+    // A link costs no space, but shares its mode with the source, which only its folder may protect.
+    let has_right_mode = fs::metadata(&source)?.mode() & 0o7777 == PROGRAM_MODE;
+    let is_linked = has_right_mode && fs::hard_link(&source, &draft).is_ok();
     if !is_linked {
-        fs::copy(source, &draft)?;
-        fs::set_permissions(&draft, Permissions::from_mode(0o755))?;
+        let mut copy = File::options().write(true).create_new(true).mode(0o700).open(&draft)?;
+        io::copy(&mut File::open(&source)?, &mut copy)?;
+        fs::set_permissions(&draft, Permissions::from_mode(PROGRAM_MODE))?;
     }
 
     fs::rename(&draft, target)?;
@@ -213,6 +224,9 @@ fn remove_relay(relay: &Path) {
 
 /// Removes a folder if it holds nothing but empty folders, at most `levels` deep. Enters only
 /// folders of this process's user, because another user could swap a subfolder for a link.
+///
+/// The owner of an empty work folder still reserves a user id, but a hash of the namespace normally
+/// gives the same id again.
 fn remove_empty_folders(folder: &Path, levels: u32) {
     let own_user = rustix::process::geteuid().as_raw();
     let is_own = fs::symlink_metadata(folder).is_ok_and(|meta| meta.is_dir() && meta.uid() == own_user);
@@ -294,15 +308,38 @@ mod tests {
     }
 
     #[test]
-    fn private_program_is_copied_and_keeps_its_mode() {
+    fn private_or_writable_program_is_copied_and_keeps_its_mode() {
         let machine = Machine::new();
-        let original = machine.path("open").join(CLIENT_PROGRAM);
-        set_mode(&original, 0o700);
+        let original = machine.path("closed").join(CLIENT_PROGRAM);
+        let mode_of = |path: &Path| fs::metadata(path).unwrap().mode() & 0o7777;
 
-        let programs = machine.start_worker("open/data", "open").programs.unwrap();
+        for mode in [0o700, 0o777] {
+            set_mode(&original, mode);
+            let programs = machine.start_worker("open/data", "closed").programs.unwrap();
 
-        assert!(is_reachable(&programs.join(CLIENT_PROGRAM)).unwrap());
-        assert!(!is_passable(&original).unwrap());
+            assert_eq!(mode_of(&programs.join(CLIENT_PROGRAM)), PROGRAM_MODE);
+            assert_eq!(mode_of(&original), mode);
+        }
+    }
+
+    #[test]
+    fn files_stay_in_the_relay_folder_if_the_program_cannot_be_installed() {
+        let machine = Machine::new();
+        let first = machine.start_worker("closed/data", "closed");
+        let programs = first.programs.unwrap();
+        fs::remove_dir_all(&programs).unwrap();
+        fs::write(&programs, "in the way").unwrap();
+
+        assert_eq!(machine.start_worker("closed/data", "closed").files, first.files);
+    }
+
+    #[test]
+    fn seed_must_be_a_regular_file() {
+        let machine = Machine::new();
+        let seed = machine.path("open").join(SEED_FILE);
+        std::os::unix::fs::symlink(CLIENT_PROGRAM, seed).unwrap();
+
+        assert!(find_relay(&machine.path("relays"), &machine.path("open")).is_err());
     }
 
     #[test]
