@@ -21,9 +21,10 @@ const DISK_RATIO_MAX: f64 = 3.0;
 /// Shortest run whose slopes can be judged by the hour. Memory wanders by some MiB, and the number of
 /// open files by a third, which a shorter run would take for growth.
 const LONG_RUN_MINUTES: u64 = 60;
-/// Maximum growth of resident memory in a short run, in bytes for each run of a task. It finds a
-/// leaked record, and also a leak for each snapshot or kill that amounts to as much.
-const RESIDENT_BYTES_PER_RUN_MAX: f64 = 100.0;
+/// Maximum growth of resident memory in a short run, in bytes for each run of a task. In 18 minutes,
+/// that is twice the 10 MiB by which memory wanders. It finds a leaked record, and also a leak for
+/// each snapshot or kill that amounts to as much.
+const RESIDENT_BYTES_PER_RUN_MAX: f64 = 250.0;
 /// Maximum ratio between the largest and smallest number of open files in a short run.
 const FILES_RATIO_MAX: f64 = 2.0;
 
@@ -33,7 +34,7 @@ type Row = (&'static str, String, String, bool);
 /// Runs a cluster for a long time and looks for leaks.
 #[derive(Parser)]
 struct Flags {
-    /// Length of the run in minutes. Below an hour, only larger leaks are found; below 19 minutes, the warm-up counts as one.
+    /// Length of the run in minutes. Below an hour, only larger leaks are found; below 18 minutes, the warm-up counts as one.
     #[arg(long, default_value_t = 100)]
     minutes: u64,
 }

@@ -259,16 +259,23 @@ mod tests {
     }
 
     #[test]
-    fn warm_up_is_twenty_minutes_or_half_of_a_short_run() {
+    fn warm_up_is_twenty_minutes_or_three_quarters_of_a_short_run() {
         let minutes_judged = |minutes| run_of(minutes, f64::from).samples_after_warm_up().len() / 12;
-        assert_eq!([10, 30, 100].map(minutes_judged), [5, 15, 80]);
+        assert_eq!([12, 30, 100].map(minutes_judged), [3, 10, 80]);
+    }
+
+    #[test]
+    fn growth_is_divided_among_the_runs() {
+        // 1,500 runs pass between two samples.
+        let leaking = run_of(18, |n| 100.0 + f64::from(n) * 1500.0 * 400.0 / f64::from(1 << 20));
+        assert!((leaking.resident_bytes_per_run() - 400.0).abs() < 1.0);
     }
 
     #[test]
     fn slope_shows_growth_but_not_oscillation() {
         let slope = |level| run_of(30, level).slope_percent_per_hour(|look| look.resident_mib);
-        // From 100 to 200 MiB in half an hour; the mean after the warm-up is 175.
-        assert!((slope(|n| 100.0 + f64::from(n) / 3.6) - 200.0 / 1.75).abs() < 1.0);
+        // From 100 to 200 MiB in half an hour; the mean after the warm-up is 183.
+        assert!((slope(|n| 100.0 + f64::from(n) / 3.6) - 200.0 / 1.83).abs() < 1.0);
         assert!(slope(|n| 100.0 + f64::from(n % 2)).abs() < 0.1);
         // Growth during the warm-up is ignored.
         assert!(slope(|n| if n < 100 { f64::from(n) } else { 100.0 }).abs() < 1e-9);
