@@ -403,7 +403,7 @@ fn yaml_aliases_are_detected() {
 /// Whatever a file holds is read or refused; what is read and accepted is written as a document that means the same.
 // Tier: ci.
 #[test]
-fn fuzzed_documents_never_panic() {
+fn fuzz_document() {
     let words = [
         "schedule:",
         "action:",
