@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Lives through the first month of three servers, with real cron, Ansible, restic and ntfy. Takes about 25 minutes.
+# Lives through the first month of three servers, with real cron, Ansible, restic and ntfy. All chapters take about 25 minutes.
 # Each due time at which a server is up must have exactly one start. Each fault must send one message and one at its end, and nothing else
 # may send any.
 #
-#   month.sh NEW_FOLDER PACKAGE     the caller halts the machines in NEW_FOLDER/*
+#   month.sh NEW_FOLDER PACKAGE CHAPTER…   the caller halts the machines in NEW_FOLDER/*
+#
+# The chapters `deployments`, `partition` and `outages` lie between the take-over and the purge.
 set -euo pipefail
 lab=tests/systemd/lab.sh
 servers=$1 package=$2
@@ -100,66 +102,74 @@ for host in a b c; do on $host 'schedcli import crontab --take-over; schedcli im
 # Without a time limit, a job that keeps a daemon alive is reported as hanging after ten minutes.
 for host in a b c; do on $host "schedcli update $host.root~keep-alive --time-limit 30d" >/dev/null; done
 
-step "a package with a cron file is upgraded, and removed"
-install_statistics 2
-on b 'dpkg -r statistics' >/dev/null
+deployments() {
+    step "a package with a cron file is upgraded, and removed"
+    install_statistics 2
+    on b 'dpkg -r statistics' >/dev/null
 
-step "the playbook runs again"
-run_playbook b
-began=$SECONDS
-expect_message '*on b are active again*'
-[ $((SECONDS - began)) -le 60 ] || die "reported after $((SECONDS - began)) s"
-expect_tick b cron
-on b 'schedcli import crontab --take-over' | tail -n 9
-expect_message 'Closed:*on b are active again*'
-on a 'schedcli list; schedcli logs a.backup | grep "snapshot .* saved"'
+    step "the playbook runs again"
+    run_playbook b
+    began=$SECONDS
+    expect_message '*on b are active again*'
+    [ $((SECONDS - began)) -le 60 ] || die "reported after $((SECONDS - began)) s"
+    expect_tick b cron
+    on b 'schedcli import crontab --take-over' | tail -n 9
+    expect_message 'Closed:*on b are active again*'
+    on a 'schedcli list; schedcli logs a.backup | grep "snapshot .* saved"'
 
-step "c is cut off, and rebooted meanwhile"
-on a 'ip link delete port3'
-expect_tick c alone
-halt c
-boot c
-expect_tick c alone
-expect_message '*node c*does not answer*'
-connect
-expect_message 'Closed:*node c*'
-on a 'schedcli runs c.shop-tick | grep "FINISHED.*without the cluster"'
+    step "the clock of the leader is an hour wrong"
+    leader=$(on a 'schedcli cluster nodes' | grep -i leader | grep -ow '[abc]' | sed -n 1p)
+    set_clock "$leader" 3600
+    expect_message "*clock of node $leader*ahead*"
+    set_clock "$leader" 0
+    expect_message 'Closed:*clock*'
+    on a 'schedcli check'
+}
 
-step "b and c are down"
-halt b
-halt c
-expect_message '*no quorum*'
-backups=$(snapshots)
-expect_tick a alone
-eventually has_more_snapshots "$backups"
-boot b
-boot c
-connect
-expect_message 'Closed:*no quorum*'
+partition() {
+    step "c is cut off, and rebooted meanwhile"
+    on a 'ip link delete port3'
+    expect_tick c alone
+    halt c
+    boot c
+    expect_tick c alone
+    expect_message '*node c*does not answer*'
+    connect
+    expect_message 'Closed:*node c*'
+    on a 'schedcli runs c.shop-tick | grep "FINISHED.*without the cluster"'
+}
 
-step "c is reinstalled"
-expect_tick c sched
-halt c
-mv "$servers/c/root/srv/ticks" "$servers/c/ticks"
-rm -r "$servers/c/root"
-create c
-mv "$servers/c/ticks" "$servers/c/root/srv/ticks"
-run_playbook c
-note_up c
-expect_tick c cron
-connect
-on c "$join" | grep 'The node is a voter'
-expect_message '*on c are active again*'
-on c 'schedcli import crontab --take-over' | tail -n 9
-expect_message 'Closed:*on c are active again*'
+outages() {
+    step "b and c are down"
+    halt b
+    halt c
+    expect_message '*no quorum*'
+    backups=$(snapshots)
+    expect_tick a alone
+    eventually has_more_snapshots "$backups"
+    boot b
+    boot c
+    connect
+    expect_message 'Closed:*no quorum*'
 
-step "the clock of the leader is an hour wrong"
-leader=$(on a 'schedcli cluster nodes' | grep -i leader | grep -ow '[abc]' | sed -n 1p)
-set_clock "$leader" 3600
-expect_message "*clock of node $leader*ahead*"
-set_clock "$leader" 0
-expect_message 'Closed:*clock*'
-on a 'schedcli check'
+    step "c is reinstalled"
+    expect_tick c sched
+    halt c
+    mv "$servers/c/root/srv/ticks" "$servers/c/ticks"
+    rm -r "$servers/c/root"
+    create c
+    mv "$servers/c/ticks" "$servers/c/root/srv/ticks"
+    run_playbook c
+    note_up c
+    expect_tick c cron
+    connect
+    on c "$join" | grep 'The node is a voter'
+    expect_message '*on c are active again*'
+    on c 'schedcli import crontab --take-over' | tail -n 9
+    expect_message 'Closed:*on c are active again*'
+}
+
+for chapter in "${@:3}"; do "$chapter"; done
 
 step "sched is purged: on b with a cluster, then on a and c without one"
 on b 'dpkg --purge sched'

@@ -106,6 +106,20 @@ emulated() {
         grep -qx passed "$work/emulated"
 }
 
+# Lives through one chapter of the month, on new machines.
+month() {
+    local machine
+    for machine in "$work"/month/*/; do [ ! -d "$machine" ] || $lab halt "$machine" || return; done
+    rm -rf "$work/month"
+    tests/systemd/month.sh "$work/month" "$packages/sched_${VERSIONS[0]}"_*.deb "$1"
+}
+
+# Whether any of these tests of the current daemon is wanted.
+is_any_wanted() {
+    local name
+    for name in "$@"; do is_wanted "$daemon/$name" && return; done
+}
+
 reason=$($lab missing)
 command -v dh_builddeb >/dev/null || reason=${reason:-"debhelper is missing (scripts/setup.sh package installs it)"}
 [ -z "$reason" ] || { cannot_run "$reason"; finish; }
@@ -126,6 +140,7 @@ for daemon in schednode schedworker; do
     if [ $daemon = schednode ]; then tests+=(readme no_quorum bad_setup)
     else tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups separation root_needs_both join like_cron
         take_over_cron take_over_timers take_over_running_service take_over_bad_input take_over_services compare_journal); fi
+    is_any_wanted "${tests[@]}" shutdown out_of_memory || continue
     new_machine
     for name in "${tests[@]}"; do check "$daemon/$name" inside "test_$name"; done
 done
@@ -137,5 +152,5 @@ if is_wanted $daemon/out_of_memory; then
 fi
 $lab halt "$work"
 check moving_in tests/systemd/moving_in.sh "$work/servers" "$packages/sched_${VERSIONS[0]}"_*.deb
-check month tests/systemd/month.sh "$work/month" "$packages/sched_${VERSIONS[0]}"_*.deb
+for chapter in deployments partition outages; do check month/$chapter month $chapter; done
 finish
