@@ -12,7 +12,7 @@ if [ ! -d "$old" ]; then
     rm -rf "$old.build"
     mkdir -p "$old.build"/{.tools,programs}
     git archive "$commit" | tar -xC "$old.build"
-    # The release compiles RocksDB again only if it has another version.
+    # The release compiles RocksDB again only if it has another version or another scripts/rocksdb.sh.
     cp -a .tools/librocksdb "$old.build/.tools/"
     make -C "$old.build" --silent build
     cp "$old.build"/target/debug/{schednode,schedworker,schedcli,sched-supervise-?} "$old.build/examples/tasks.yaml" "$old.build/programs"

@@ -3,7 +3,7 @@
 #
 #   scripts/setup.sh build   C++ compilers, libclang and jemalloc: what `cargo build` needs; Python for the test runner
 #   scripts/setup.sh dev     the same, and settings for contributors: incremental builds. Delete .tools/dev.toml to undo it
-#   scripts/setup.sh lint    rustfmt and clippy; cargo-deny, cargo-audit, ruff and prettier in .tools/
+#   scripts/setup.sh lint    rustfmt and clippy, which are also the part `clippy`; cargo-deny, cargo-audit, ruff and prettier in .tools/
 #   scripts/setup.sh test    all that the tests of CI need. `make test` installs only the parts that its tests name:
 #                    python        the dependencies of the Python client and of its examples
 #                    typescript    the TypeScript client and its example, built
@@ -188,8 +188,10 @@ prebuilt_tool() {
     fi
 }
 
+clippy() { { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy; }
+
 lint() {
-    { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy
+    clippy
     prebuilt_tool cargo-audit "$CARGO_AUDIT" --no-default-features
     prebuilt_tool cargo-deny "$CARGO_DENY"
     rm -rf "$TOOLS/target"
@@ -456,6 +458,7 @@ install_part() {
     case $1 in
         build) build ;;
         dev) build; dev ;;
+        clippy) clippy ;;
         lint) lint; install_part client ;;
         test) for part in client commands browser postgresql interpreters; do install_part $part; done ;;
         python) python_client ;;

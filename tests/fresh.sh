@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs `make demo` and `make test` on the last commit, in new systems that have nothing but Rust, git and make, as README promises.
-# Needs root and debootstrap. Each system compiles everything, which takes about 15 minutes on two cores.
+# Needs root and debootstrap. Each system compiles everything, which takes about 12 minutes on two cores.
 #
 #   tests/fresh.sh [RELEASE/USER…]    only these systems, such as `trixie/root`; a user other than root gets sudo
 #   PACKAGES=…                        folder of `make package`: only runs the set-up, installs the Debian package, and starts a task
@@ -62,6 +62,12 @@ if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then
     echo "NOT RUN: it needs root and debootstrap"
     [ "${CI:-}" != true ]
     exit
+fi
+
+# A proof is recorded for the files of the working tree, and the systems get the last commit.
+if [ -n "${PROVE:-}" ] && [ -n "$(git status --porcelain)" ]; then
+    echo "fresh: commit your changes first, because the new systems test the last commit" >&2
+    exit 1
 fi
 
 # Not in /tmp, which often forbids programs and devices.

@@ -1,6 +1,7 @@
-"""The parts of `make prove`, in the order in which they start."""
+"""The parts of `make prove`. Each comes after the parts that it needs."""
 
 from dataclasses import dataclass, field
+from datetime import date
 
 #: A part that takes longer is stopped, and has failed. Split it.
 MINUTES_MAX = 20
@@ -13,9 +14,9 @@ PROGRAM_SOURCES = [
     *["cli", "core", "document", "import", "node", "proto", "raft", "storage"],
     *["trust", "web", "worker", "clients/engine", "clients/rust", "deploy/manual"],
 ]
-RUST_SOURCES = [*PROGRAM_SOURCES, "*.rs", "*/Cargo.toml"]
+RUST_SOURCES = [*PROGRAM_SOURCES, "*.rs", "tests/src", "*/Cargo.toml"]
 #: Code that all tests with real clusters share.
-CLUSTER_DRIVER = ["tests/Cargo.toml", "tests/src"]
+CLUSTER_DRIVER = ["tests/Cargo.toml", "tests/src", "tests/tests/*/main.rs"]
 LIBRARIES = ["clients/python", "clients/typescript", "clients/conformance"]
 PACKAGE_FILES = ["deploy/debian", "deploy/systemd", "scripts/package.sh"]
 SYSTEMD_LAB = ["tests/systemd/lab.sh", "scripts/base-image.sh"]
@@ -66,7 +67,7 @@ def _in_process(name: str, tests: list[str], **environment: str) -> Part:
     return Part(
         name,
         _runner(tests, "--profile=prove"),
-        inputs=[*PROGRAM_SOURCES, "tests/src/checker", *tests],
+        inputs=[*PROGRAM_SOURCES, "tests/src", "tests/fuzz", "tests/sim/src", *tests],
         tests_programs=False,
         is_alone=True,
         after=["optimised-tests"],
@@ -119,7 +120,7 @@ def _conformance(name: str, *files: str, is_alone: bool = False) -> Part:
     return Part(
         name,
         _runner(tests, "--alone") if is_alone else _runner(tests),
-        inputs=[*LIBRARIES, "examples"],
+        inputs=[*LIBRARIES, "examples", "tests/src/chaos/tools"],
         is_alone=is_alone,
         tests=tests,
     )
@@ -178,7 +179,7 @@ PARTS = [
     ),
     Part(
         "package",
-        ["scripts/package.sh"],
+        ["sh", "-c", "rm -rf target/packages && scripts/package.sh"],
         [*PACKAGE_FILES, *LIBRARIES, "deploy", "docs", "examples", "*.md"],
         needs=["package", "client"],
     ),
@@ -194,7 +195,7 @@ PARTS = [
     _chaos("chaos-devices", "partition,network,disk,power,damage"),
     Part(
         "soak",
-        ["target/prove/soak", "--minutes", "19"],
+        ["target/prove/soak", "--minutes", "18"],
         [*CLUSTER_DRIVER, *LIBRARIES],
         is_alone=True,
         after=["optimised-tests"],
@@ -224,7 +225,15 @@ PARTS = [
         *_SYSTEMD,
         "docs/tutorials/cron.md",
     ),
-    _lab("systemd-month", "tests/systemd/run.sh month", *_SYSTEMD),
+    *[
+        _lab(
+            f"systemd-{chapter}",
+            f"tests/systemd/run.sh month/{chapter}",
+            *_SYSTEMD,
+            "tests/src/chaos/tools",
+        )
+        for chapter in ["deployments", "partition", "outages"]
+    ],
     _lab("systemd-import", "tests/import/run.sh", "tests/import", *SYSTEMD_LAB),
     _lab("systemd-owners", "tests/import/owners.sh", "tests/import", *SYSTEMD_LAB),
     _lab("kubernetes-chart", "tests/kubernetes/run.sh chart", *_KUBERNETES),
@@ -245,7 +254,7 @@ PARTS = [
     _with_clusters(
         "deploy",
         ["tests/tests/deploy"],
-        ["deploy", "docs/guides/runbook.md"],
+        ["deploy", "docs/guides/runbook.md", "scripts/base-image.sh", "tests/*.sh"],
         is_alone=True,
         needs=["prove"],
     ),
@@ -254,7 +263,9 @@ PARTS = [
         "failover", ["tests/tests/failover", "-_promptly"], [], DEFAULT_LEASES="1"
     ),
     # Each revoked token costs a leader, in about 8 s.
-    _with_clusters("security", ["tests/tests/security"], [], REVOCATIONS="16"),
+    _with_clusters(
+        "security", ["tests/tests/security"], ["tests/browser"], REVOCATIONS="16"
+    ),
     _with_clusters("needs", ["tests/tests/cluster/needs.rs"], []),
     _with_clusters(
         "browser",
@@ -275,7 +286,7 @@ PARTS = [
     Part(
         "upgrade",
         ["scripts/mixed.sh"],
-        [*CLUSTER_DRIVER, "scripts/mixed.sh", "tests/RELEASES", "tests/tests/mixed.rs"],
+        [*CLUSTER_DRIVER, *LIBRARIES, "*/mixed.*", "tests/RELEASES"],
         after=["drivers"],
         needs=["client"],
         tests=["tests/tests/mixed.rs"],
@@ -308,5 +319,7 @@ PARTS = [
         ["Cargo.lock", "*Cargo.toml", ".cargo"],
         tests_programs=False,
         needs=["lint"],
+        # New advisories appear all the time, so a pass holds only for its day.
+        environment={"ADVISORIES_OF": date.today().isoformat()},
     ),
 ]

@@ -69,12 +69,36 @@ def prepare_jobs(
         wait_for_success(setup, "the set-up")
 
     rust_jobs = []
+    rust_tests = []
     for program in programs:
-        rust_jobs += rust.list_jobs(program, executables[program.root], selection)
+        for job in rust.list_jobs(program, executables[program.root], selection):
+            rust_jobs.append(job)
+            rust_tests.append((program, job.name))
     rust_jobs += rust.list_doc_test_jobs(selection)
+    check_words(arguments.only, selection.tier, rust_tests, options)
     wait_for_success(start_setup(rust_jobs), "the set-up")
 
     return order_jobs(rust_jobs, library_jobs)
+
+
+def check_words(
+    words: list[str],
+    tier: Tier,
+    rust_tests: list[tuple[rust.Program, str]],
+    options: libraries.PytestOptions,
+) -> None:
+    """Fails for a word that selects no test. Otherwise a typing error would pass."""
+    for word in words:
+        selection = Selection.from_words(tier, [word])
+        if selection.skipped_names:
+            continue
+
+        is_in_rust = any(one.selects(name, selection) for one, name in rust_tests)
+        if not is_in_rust and not any(libraries.list_jobs(selection, options)):
+            raise RunnerError(
+                f"no test of the tier {tier} has the path or name {word}; "
+                "ALL=1 adds the tests of CI"
+            )
 
 
 def order_jobs(rust_jobs: list[Job], library_jobs: list[Job]) -> list[Job]:
@@ -99,11 +123,6 @@ def run(arguments: argparse.Namespace, scratch: Path) -> bool:
 
     print("test: compiling", flush=True)
     jobs = prepare_jobs(selection, arguments, scratch)
-    if not jobs:
-        raise RunnerError(
-            f"no test of the tier {selection.tier} has one of these paths or names: "
-            f"{' '.join(arguments.only)}; ALL=1 adds the tests of CI"
-        )
     if arguments.no_run:
         return True
 
