@@ -273,9 +273,9 @@ mod tests {
 
     #[test]
     fn slope_shows_growth_but_not_oscillation() {
-        let slope = |level| run_of(30, level).slope_percent_per_hour(|look| look.resident_mib);
-        // From 100 to 200 MiB in half an hour; the mean after the warm-up is 183.
-        assert!((slope(|n| 100.0 + f64::from(n) / 3.6) - 200.0 / 1.83).abs() < 1.0);
+        let slope = |level| run_of(40, level).slope_percent_per_hour(|look| look.resident_mib);
+        // It rises by 200 MiB an hour, and the mean after the warm-up is 200.
+        assert!((slope(|n| 100.0 + f64::from(n) / 3.6) - 100.0).abs() < 1.0);
         assert!(slope(|n| 100.0 + f64::from(n % 2)).abs() < 0.1);
         // Growth during the warm-up is ignored.
         assert!(slope(|n| if n < 100 { f64::from(n) } else { 100.0 }).abs() < 1e-9);
