@@ -74,6 +74,7 @@ def test_the_tutorial_runs(client: Client, tmp_path: Path, page: str, result: st
 
 
 @pytest.mark.parametrize(("page", "name"), [("docs/tutorials/python.md", "shop"), ("docs/tutorials/typescript.md", "signup")])
+@pytest.mark.tier("ci")
 def test_the_token_of_the_tutorial_allows_only_jobs(client: Client, page: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (commands,) = (block for block in blocks("sh", REPOSITORY / page) if "token create" in block)
     with testing.node(), monkeypatch.context() as patch:
@@ -85,6 +86,7 @@ def test_the_token_of_the_tutorial_allows_only_jobs(client: Client, page: str, n
                     caller.enqueue({"action": {"command": ["true"]}})
 
 
+@pytest.mark.tier("ci")
 def test_the_table_for_users_of_celery_runs(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = REPOSITORY / "docs/guides/celery.md"
     cells = re.findall(r"(?m)^\|.*\|(.*)\|$", page.read_text())[2:]

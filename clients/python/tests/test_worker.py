@@ -19,7 +19,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sched_client import App, Client, Handle, JobFailed, errors, testing
 from sched_client.outbox import Outbox
 
-pytestmark = pytest.mark.usefixtures("client")
+# Outside the classes, each test starts a worker of its own.
+pytestmark = [pytest.mark.usefixtures("client"), pytest.mark.tier("ci")]
 WORKER = [sys.executable, "-m", "sched_client", "worker"]
 
 
@@ -29,6 +30,7 @@ def start_waiting(file: Path) -> Handle[int]:
     return handle
 
 
+@pytest.mark.tier("quick")
 class TestOneJobInEachProcess:
     @pytest.fixture(scope="class", autouse=True)
     @classmethod
@@ -118,6 +120,7 @@ class TestOneJobInEachProcess:
         assert len(set(jobs.use_processes.enqueue(method).result(SOON))) == 5
 
 
+@pytest.mark.tier("quick")
 class TestSharedProcess:
     @pytest.fixture(scope="class", autouse=True)
     @classmethod
@@ -271,7 +274,6 @@ def test_output_has_the_reason_of_a_stop_and_each_traceback_once(client: Client,
     assert (logged.output_tail.count("Traceback"), "Stopped: exceeded its time limit" in slow.output_tail) == (1, True)
 
 
-@pytest.mark.tier("ci")
 def test_a_relay_alone_sends_what_an_async_session_has_committed(client: Client, postgresql: object, tmp_path: Path) -> None:
     outbox = "outbox = Outbox(app, engine := sql.create_engine('postgresql://'), sql.MetaData())"
     write_jobs(tmp_path, "import sqlalchemy as sql", "from sched_client.outbox import Outbox", outbox)
