@@ -251,11 +251,11 @@ fn ensure_code(ran: cli::CliOutput, code: i32) -> Result<()> {
 #[test]
 fn steps_are_listed_answered_and_repeated() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (program, log) = (sched_tests::binaries::path("schedcli")?, cluster.file("steps"));
+        let log = cluster.file("steps");
         let script = r#"for name in dump check; do "$0" step run $name -- /bin/sh -c "echo $name >> $1"; done
             "$0" step wait approval --timeout 1h --prompt 'Migrate now?'
             "$0" step wait region --text --timeout 1h"#;
-        let paths = [program.display().to_string(), log.display().to_string()];
+        let paths = ["schedcli".to_owned(), log.display().to_string()];
         cluster.enqueue(&["--name", "migrate", "--", "/bin/sh", "-ec", script, &paths[0], &paths[1]]).await?;
         let is_suspended = |run: &serde_json::Value| run["pending"] == "suspended";
         cluster.wait_for_run("migrate", EVENT_TIMEOUT, is_suspended).await?;
